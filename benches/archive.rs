@@ -154,7 +154,7 @@ async fn archive(records: &[Bytes], files: Files<LogEvent, impl Encoder<LogEvent
     let archive = Archive::new(Arc::clone(&bucket) as _, "");
     let on_shard = |(n, record): (usize, &Bytes)| testing::delivery(record.clone()).shard(format!("{}", n % SHARDS));
     let records: Vec<_> = records.iter().enumerate().map(on_shard).collect();
-    let unpaced = KinesisStream::new("logs").reads_per_second(u32::MAX);
+    let unpaced = KinesisStream::reliable("logs").reads_per_second(u32::MAX);
     let (records, verdicts) = testing::subscription(records).stream(archive.resume(unpaced)).await;
     // The read itself would end only with its next listing.
     let events = records.split_each(payload::cloudwatch_logs).take(count);

@@ -99,7 +99,7 @@ async fn measure(options: &Options, sink: Sink, delay: Duration) -> Result<()> {
     let kinesis = Canned::backlog(options.shards, options.record_bytes).spawn()?;
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.connect().await?;
-    let stream = KinesisStream::new("bench").initial_position(KinesisPosition::horizon());
+    let stream = KinesisStream::reliable("bench");
     let (name, time) = (format!("{sink:?}, {delay:?}"), Duration::from_secs(options.seconds));
     let Sink::Archive(bound) = sink else {
         let records = broker.subscribe(stream).await?;
@@ -109,13 +109,13 @@ async fn measure(options: &Options, sink: Sink, delay: Duration) -> Result<()> {
             Ok::<_, KinesisError>(BatchFailures::none())
         };
         return select! {
-            ended = records.tolerant().batches_by_shard(1_000)?.process(8, write) => Err(format!("{ended:?}").into()),
+            ended = records.batches_by_shard(1_000)?.process(8, write) => Err(format!("{ended:?}").into()),
             reported = report => reported,
         };
     };
     let (archive, records) = slow_archive::subscribe(&broker, stream, delay).await?;
     let report = report(&name, records.stats_handle(), time);
-    let lines = records.tolerant().map_ok(|record| record.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
+    let lines = records.map_ok(|record| record.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
     let files = bound.into_iter().fold(Files::new(JsonLines::plain), |files, mib| files.max_total_bytes(mib << 20));
     select! {
         ended = archive.write(lines, files) => Err(format!("{ended:?}").into()),

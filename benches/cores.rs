@@ -247,9 +247,9 @@ async fn ship(options: &Options) -> Result<()> {
     let (shards, seconds) = if options.bench { (100, 75) } else { (2, 3) };
     let kinesis = Canned::backlog(shards, LOGS.len()).spawn()?;
     let (_, broker) = clients(kinesis.endpoint()).await?;
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
+    let stream = KinesisStream::reliable(STREAM);
     let (archive, records) = slow_archive::subscribe(&broker, stream, Duration::from_secs(1)).await?;
-    let events = records.tolerant().split_each(|_| log_events());
+    let events = records.split_each(|_| log_events());
     let events = if options.way == Some(Way::Decode) { events.boxed() } else { events.parallel().boxed() };
     let mut count = 0;
     let written = archive.write(events.inspect(|_| count += 1), Files::new(JsonLines::gzip));

@@ -120,8 +120,8 @@ impl Own {
     async fn read(&self, count: &AtomicU32) -> Result<()> {
         let leases = DynamoDbLeaseStore::new("leases")?.endpoint(&*self.dynamodb).test_credentials();
         let broker = KinesisBroker::from_config(config(&self.endpoint)).lease_store(leases.create_if_missing());
-        let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
-        let mut records = broker.connect().await?.subscribe(stream).await?.tolerant();
+        let stream = KinesisStream::reliable(STREAM);
+        let mut records = broker.connect().await?.subscribe(stream).await?;
         while let Some(record) = records.try_next().await? {
             count.fetch_add(look(record.payload()), Ordering::Relaxed);
             record.ack();

@@ -94,13 +94,13 @@ async fn compare(
     for millis in &options.intervals {
         let interval = Duration::from_millis(*millis);
         let (here, there) = (Count::default(), Count::default());
-        let polls = KinesisStream::new(&setup.stream).poll_interval(interval);
+        let polls = KinesisStream::reliable(&setup.stream).poll_interval(interval);
         let library = Arc::clone(&setup).library(polls, Count::clone(&here)).await?;
         consumers.push((millis.to_string(), "this library", library, here));
         let bare = Arc::clone(&setup).bare(interval, Count::clone(&there)).await?;
         consumers.push((millis.to_string(), "bare loop", bare, there));
     }
-    let (count, pushes) = (Count::default(), KinesisStream::new(&setup.stream).fan_out(FanOut::registered("bench")));
+    let (count, pushes) = (Count::default(), KinesisStream::reliable(&setup.stream).fan_out(FanOut::registered("bench")));
     let library = Arc::clone(&setup).library(pushes, Count::clone(&count)).await?;
     consumers.push(("pushed".to_owned(), "this library", library, count));
     let began = Instant::now();
@@ -184,7 +184,7 @@ impl Setup {
         let subscription = broker.subscribe(stream).await?;
         Ok(tokio::spawn(async move {
             let stats = subscription.stats_handle();
-            let mut records = subscription.tolerant();
+            let mut records = subscription;
             let mut seen = Seen { count, ..Seen::default() };
             while let Some(Some(record)) = self.over.run_until_cancelled(records.next()).await {
                 let record = record?;

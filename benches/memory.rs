@@ -109,7 +109,7 @@ async fn subscribed(
 ) -> Result<(Process, Subscription)> {
     let process = canned.spawn()?;
     let broker = KinesisBroker::new().endpoint(process.endpoint()).test_credentials().connect().await?;
-    let stream = KinesisStream::new("bench").start_at(KinesisPosition::horizon());
+    let stream = KinesisStream::reliable("bench").start_at(KinesisPosition::horizon());
     let subscription = broker.subscribe(set(stream)).await?;
     Ok((process, subscription))
 }

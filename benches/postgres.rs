@@ -141,9 +141,9 @@ async fn sink(url: &str, endpoint: &str, records: usize, batch: usize) -> Result
     let leases = PostgresLeaseStore::new(url, "bench.leases")?.create_if_missing();
     let broker = KinesisBroker::from_config(config(endpoint)).lease_store(leases).connect().await?;
     let sink = PostgresSink::new(url, "bench.positions")?.batch_size(batch)?;
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).reads_per_second(u32::MAX);
+    let stream = KinesisStream::reliable(STREAM).reads_per_second(u32::MAX);
     let cost = Cost::of(async {
-        let events = broker.subscribe(sink.resume(stream)).await?.tolerant().take(records);
+        let events = broker.subscribe(sink.resume(stream)).await?.take(records);
         let written = tokio::spawn(async move {
             sink.write(events, async |transaction, events| {
                 let rows = events.iter().map(|event| (event.partition_key(), event.payload().as_ref()));

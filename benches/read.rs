@@ -28,7 +28,7 @@
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
 //!   Library writes them.
 //!
-//! Each looks at every byte of every record. Subscriptions are [`reliable`](KinesisStream::reliable), and their reads
+//! Each looks at every byte of every record. Subscriptions have the default settings, and their reads
 //! are not paced. CPU time (user plus system) is that of this process alone.
 //!
 //! A page holds 1,000 records, but no more than 2 MiB, which is what Kinesis returns from a shard per second: 32

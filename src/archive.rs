@@ -12,7 +12,7 @@
 //! async fn run(broker: &ConnectedKinesisBroker, store: Arc<dyn ObjectStore>) -> Result<(), KinesisError> {
 //!     let archive = Archive::new(store, "logs");
 //!     let logs = broker.subscribe(archive.resume("logs")).await?;
-//!     let events = logs.tolerant().split_each(payload::cloudwatch_logs);
+//!     let events = logs.split_each(payload::cloudwatch_logs);
 //!     archive.write(events, Files::new(JsonLines::gzip)).await
 //! }
 //! ```

@@ -569,12 +569,12 @@ fn fan_out_remedy(source: &ServiceFailure) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorClass {
-    /// The library handles the error, and no record is lost. The error is logged when it happens, and
-    /// [`Subscription::tolerant`](crate::Subscription::tolerant) drops it.
+    /// The library handles the error, and no record is lost. The error is logged when it happens. The stream yields it
+    /// only with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
     Transient,
     /// The library skipped records that the service no longer retains, and continues reading. The error is logged at
-    /// ERROR, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors). `tolerant` drops these
-    /// errors too.
+    /// ERROR, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors). The stream yields it only
+    /// with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
     Loss,
     /// The failure needs an operator, and has persisted for the subscription's
     /// [`patience`](crate::KinesisStream::patience). The library keeps retrying.

@@ -3,7 +3,7 @@
 //! **A failed lookup is reported as an outage.** Records with cached schemas continue to succeed, so with a plain error
 //! the sink would appear healthy, and every record with a new schema version would become a dead letter.
 //!
-//! **An unknown id is a plain error,** not a rejection. In the wrong region every id is unknown, and `pause_on_outage`
+//! **An unknown id is a plain error,** not a rejection. In the wrong region every id is unknown, and the breaker
 //! can only detect that if the records are retried.
 //!
 //! **Each lookup runs in a spawned task,** so that it makes progress even if its callers are cancelled or not polled.

@@ -1,9 +1,8 @@
 //! Read Amazon Kinesis Data Streams as one stream of records.
 //!
 //! The library merges all shards into one [`futures::Stream`]. It keeps the order of each shard, also through splits
-//! and merges. You settle each record separately, and the checkpoint of its shard follows. With
-//! [`KinesisStream::reliable`], the checkpoint passes a record only after you have acknowledged it, or its dead letter
-//! is written.
+//! and merges. You settle each record separately, and the checkpoint of its shard follows. The checkpoint passes a
+//! record only after you have acknowledged it, or its dead letter is written.
 //!
 //! # A loop over batches
 //!

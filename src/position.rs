@@ -258,7 +258,7 @@ pub(crate) struct StartSettings {
     /// The `start_at` setting.
     pub(crate) forced: Option<Position>,
     /// The `initial_position` setting.
-    pub(crate) initial: Option<Position>,
+    pub(crate) initial: Position,
     /// Whether `initial` was given as a relative time, with `ago`.
     pub(crate) is_initial_ago: bool,
 }

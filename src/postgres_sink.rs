@@ -45,7 +45,7 @@ use crate::{
 /// async fn run(broker: &ConnectedKinesisBroker) -> Result<(), KinesisError> {
 ///     let sink = PostgresSink::new("postgres://archive@localhost/quakes", "positions")?;
 ///     let quakes = broker.subscribe(sink.resume("quakes")).await?;
-///     sink.write(quakes.tolerant(), insert).await
+///     sink.write(quakes, insert).await
 /// }
 /// ```
 ///

@@ -41,9 +41,7 @@
 //! [`ready_chunks`]: StreamExt::ready_chunks
 //! [`forward`]: StreamExt::forward
 //!
-//! If a pipeline ends with an error or is dropped, the library redelivers the records that the pipeline held. Under
-//! [`KinesisStream::new`], the exception is an error of the class [`Record`](crate::ErrorClass::Record): it carries its
-//! record, which counts as settled.
+//! If a pipeline ends with an error or is dropped, the library redelivers the records that the pipeline held.
 //!
 //! ```
 //! use kinesis_stream::prelude::*;
@@ -51,7 +49,6 @@
 //!
 //! async fn count(quakes: Subscription) -> Result<usize, KinesisError> {
 //!     quakes
-//!         .tolerant()
 //!         .map_ok(async |delivery| {
 //!             let rows = store(delivery.payload()).await?;
 //!             delivery.ack();

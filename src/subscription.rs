@@ -5,7 +5,7 @@
 //! 1. [`descriptor`]: `KinesisStream`, which says which stream to read and how. [`start`] turns it into a running
 //!    subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records from the [`merge`] of all
-//!    shards. [`tolerant`] hides the errors that the library handles, [`coop_yield`] makes a busy task yield, and
+//!    shards. [`tolerant`] reports the errors that the library handles, [`coop_yield`] makes a busy task yield, and
 //!    [`final_settle_wait`] ends a bounded read.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes a subscription when a future
 //!    completes, and [`signals`] when the process gets a shutdown signal. [`read_control`] is the handle through which

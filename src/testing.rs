@@ -105,11 +105,10 @@ pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batc
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), KinesisError> {
 /// let (orders, verdicts) = testing::subscription(["no book", "one book"])
-///     .stream(KinesisStream::new("orders").max_attempts(2).pause_on_outage().dead_letter("orders-dead"))
+///     .stream(KinesisStream::reliable("orders").max_attempts(2).dead_letter("orders-dead"))
 ///     .await;
 ///
 /// orders
-///     .tolerant()
 ///     .try_for_each_concurrent(64, async |order| {
 ///         if order.payload() == "no book" {
 ///             return Ok(order.nack_because("out of stock"));

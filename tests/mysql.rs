@@ -137,7 +137,7 @@ impl Site {
     ) -> std::result::Result<(), KinesisError> {
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
-        let stream = KinesisStream::new("numbers").initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let stream = KinesisStream::reliable("numbers").stop_at_tip();
         let dead_letters = Arc::clone(&self.dead_letters);
         let stream = stream.patience(Duration::from_secs(5)).max_attempts(1).dead_letter_with(move |_| {
             dead_letters.fetch_add(1, Relaxed);
@@ -145,7 +145,7 @@ impl Site {
         });
         let sink = DatabaseSink::new(self.database(change));
         let records = broker.subscribe(sink.resume(stream)).await.unwrap();
-        let written = timeout(Duration::from_mins(1), sink.write(records.tolerant(), insert)).await;
+        let written = timeout(Duration::from_mins(1), sink.write(records, insert)).await;
         broker.shutdown().await;
         written.expect("the write ends")
     }

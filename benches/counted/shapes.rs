@@ -45,7 +45,7 @@ impl Shaped {
     fn of(stream: KinesisStream, shards: usize) -> Self {
         let setup = Setup::new(kinesis(shards, 1000, 100));
         let stream = stream.initial_position(KinesisPosition::horizon()).read_limit(1000);
-        let records = setup.run(setup.broker.subscribe(stream)).expect("the stream exists").tolerant();
+        let records = setup.run(setup.broker.subscribe(stream)).expect("the stream exists");
         setup.run(rest());
         Self { records, setup }
     }

@@ -37,8 +37,8 @@ impl Reading {
 
     fn at(kinesis: InProcess, reads_per_second: u32) -> Self {
         let setup = Setup::new(kinesis);
-        let stream = KinesisStream::new(STREAM).reads_per_second(reads_per_second);
-        let mut this = Self { deliveries: setup.subscribe(stream).tolerant(), setup };
+        let stream = KinesisStream::reliable(STREAM).reads_per_second(reads_per_second);
+        let mut this = Self { deliveries: setup.subscribe(stream), setup };
         let a_page_each = this.setup.kinesis.busy_shards() * this.setup.kinesis.records_per_page();
         this.read(a_page_each);
         this
@@ -131,7 +131,7 @@ pub(crate) struct Idle {
 impl Idle {
     pub(crate) fn new(shards: usize) -> Self {
         let setup = Setup::new(kinesis(shards, 1, 1).busy(0));
-        let mut this = Self { subscription: setup.subscribe(KinesisStream::new(STREAM)), setup };
+        let mut this = Self { subscription: setup.subscribe(KinesisStream::reliable(STREAM)), setup };
         this.wait(Duration::from_millis(10_500));
         this
     }

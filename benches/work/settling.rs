@@ -45,7 +45,7 @@ impl Default for OneShard {
 impl OneShard {
     pub(super) fn new(kinesis: InProcess) -> Self {
         let setup = Setup::new(kinesis);
-        Self { deliveries: setup.subscribe(roomy()).tolerant(), setup }
+        Self { deliveries: setup.subscribe(roomy()), setup }
     }
 
     /// Takes all deliveries that may be in flight.

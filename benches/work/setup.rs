@@ -59,7 +59,7 @@ impl Setup {
 
 /// The stream, with unpaced reads.
 pub(crate) fn unpaced() -> KinesisStream {
-    KinesisStream::new(STREAM).reads_per_second(u32::MAX)
+    KinesisStream::reliable(STREAM).reads_per_second(u32::MAX)
 }
 
 /// Waits until every other task waits: then each shard has read a page ahead.

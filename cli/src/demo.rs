@@ -50,7 +50,7 @@ impl Demo {
             let leases = leases.endpoint(dynamodb.endpoint()).test_credentials();
             let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials();
             let broker = broker.consumer(CONSUMER).owner_id(owner).lease_store(leases).connect().await?;
-            let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
+            let stream = KinesisStream::reliable(STREAM);
             // Shorter than the default, so that the instances balance the shards quickly.
             let stream = stream.renew_interval(Duration::from_secs(1));
             let records = broker.subscribe(stream).await?;
@@ -105,7 +105,7 @@ async fn wait_until_assigned(access: &Access) -> Result<()> {
 
 /// Runs one of the demo's consumer instances, which processes one record at a time and takes `work_time` for each.
 async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
-    let handled = records.tolerant().try_for_each(async |delivery| {
+    let handled = records.try_for_each(async |delivery| {
         sleep(work_time).await;
         delivery.ack();
         Ok(())

@@ -147,7 +147,9 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     let publish_log = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
 
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
-    let letters = KinesisStream::new(name).consumer("redrive").ack_on_drop().deaggregate();
+    let letters = KinesisStream::reliable(name).consumer("redrive").ack_on_drop().yield_handled_errors();
+    // A position that names a record leaves the other shards without a start.
+    let letters = letters.initial_position(KinesisPosition::latest());
     let letters = letters.start_at(options.from.position.clone()).stop_at(options.until.position.clone());
     let publisher = options.apply.then(|| RedrivePublisher::new(broker.publisher()));
     let run = RedriveRun::new(options, description, publish_log, publisher, Fetcher::new(access));

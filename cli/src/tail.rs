@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use clap::Args;
-use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, Tolerant, prelude::*};
+use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, prelude::*};
 use serde_json::{Value, json};
 use tokio::signal;
 
@@ -146,7 +146,9 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
             crate::edit::apply(&leases, &rows, false).await?;
         }
     }
-    let mut stream = KinesisStream::new(name).consumer(selection::CONSUMER).ack_on_drop().deaggregate();
+    let mut stream = KinesisStream::reliable(name).consumer(selection::CONSUMER).ack_on_drop();
+    // A position that names a record leaves the other shards without a start.
+    stream = stream.initial_position(KinesisPosition::latest());
     if options.shard.is_empty() {
         stream = stream.start_at(from.position.clone());
     }
@@ -154,7 +156,7 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
         stream = stream.stop_at(until.position);
     }
     let broker = access.broker().await?.lease_store(leases).connect().await?;
-    let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop)).tolerant();
+    let records = broker.subscribe(stream).await?.close_on(signal::ctrl_c().map(drop));
     if from.position == PositionArg::latest().position && (options.no_follow || io::stderr().is_terminal()) {
         let status = match options.limit {
             _ if options.no_follow => "this starts and stops at the newest record".to_owned(),
@@ -171,7 +173,7 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
 
 /// Prints the records that pass the filters of `tail`, until the subscription ends or `--limit` records have been
 /// printed.
-async fn print_all(mut records: Tolerant, options: &TailOptions, json: bool) -> Result<()> {
+async fn print_all(mut records: Subscription, options: &TailOptions, json: bool) -> Result<()> {
     let mut remaining = options.limit.unwrap_or(usize::MAX);
     while remaining > 0 {
         let Some(delivery) = records.try_next().await? else { return Ok(()) };

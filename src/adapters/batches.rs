@@ -506,7 +506,7 @@ impl Subscription {
     ///
     /// # async fn insert(rows: &[&[u8]]) {}
     /// async fn archive(quakes: Subscription) -> Result<(), KinesisError> {
-    ///     let batches = quakes.tolerant().batches(500)?;
+    ///     let batches = quakes.batches(500)?;
     ///     batches
     ///         .try_for_each_concurrent(4, async |batch| {
     ///             let rows: Vec<&[u8]> = batch.payloads().map(|payload| payload.as_ref()).collect();

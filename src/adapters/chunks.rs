@@ -46,7 +46,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// async fn archive(quakes: Subscription) -> Result<(), KinesisError> {
     ///     let text = |quake: Delivery| quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    ///     let mut chunks = quakes.tolerant().map_ok(text).chunks_timeout(500, Duration::from_millis(50));
+    ///     let mut chunks = quakes.map_ok(text).chunks_timeout(500, Duration::from_millis(50));
     ///     while let Some(chunk) = chunks.next().await {
     ///         let (mut rows, mut ended) = (Vec::new(), Ok(()));
     ///         for item in chunk {
@@ -69,9 +69,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///   zero, a vector holds only the items that are already available.
     /// - **A vector is yielded early** if a shard is waiting for its records, because the shard is at
     ///   [`max_in_flight`](crate::KinesisStream::max_in_flight), has ended, or is being handed over or closed. This
-    ///   does not work through a channel. Unless the subscription is [`reliable`](crate::KinesisStream::reliable), it
-    ///   happens only if the wait makes the consumer fall further behind, holds up a bounded read at a reshard, or
-    ///   would outlast the drain of a hand-over.
+    ///   does not work through a channel.
     /// - **It ends** when the source ends. Any remaining items are yielded first, without waiting.
     /// - **Errors** are treated as ordinary items. [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout) yields
     ///   them as errors. Prefer that method to collecting a chunk into a `Result`, which drops the good items if there
@@ -112,7 +110,6 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// async fn archive(quakes: Subscription) -> Result<(), KinesisError> {
     ///     quakes
-    ///         .tolerant()
     ///         .try_chunks_timeout(500, Duration::from_millis(50))
     ///         .try_for_each_chunk(async |chunk| {
     ///             insert(&chunk).await;
@@ -287,7 +284,6 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// async fn archive(quakes: Subscription) -> anyhow::Result<()> {
     ///     quakes
-    ///         .tolerant()
     ///         .map(async |quake| look_up(quake?).await)
     ///         .buffer_unordered(64)
     ///         .try_chunks_timeout(500, Duration::from_millis(50))
@@ -318,7 +314,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// On an error from the source, the subscription stops delivering. `f` is still called for the items that preceded
     /// the error, and can still commit them. Then the error is returned. If one of these calls fails, its error is
-    /// returned instead, unless the subscription has [skipped](crate::ErrorClass::Record) a record.
+    /// returned instead.
     ///
     /// Items that are not passed to `f` are never acknowledged. But under
     /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a `?` in `f` drops the chunk that `f` owns, and so

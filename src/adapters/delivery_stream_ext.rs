@@ -90,9 +90,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Errors
     ///
-    /// - The first error of the stream, except for the errors that [`tolerant`](crate::Subscription::tolerant) hides.
-    ///   Without [dead letters](crate::KinesisStream::dead_letter), a record that is rejected or exhausts its attempts
-    ///   causes such an error. That record is delivered again after a restart.
+    /// - The first error of the stream. Without [dead letters](crate::KinesisStream::dead_letter), a record that is
+    ///   rejected or exhausts its attempts causes such an error. That record is delivered again after a restart.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///
@@ -131,7 +130,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # async fn geocode(quake: &[u8]) -> std::io::Result<String> { Ok(String::new()) }
     ///
     /// fn places(quakes: Subscription) -> impl Stream<Item = Result<Delivery<String>, KinesisError>> {
-    ///     quakes.tolerant().map_retrying(64, async |quake| geocode(quake.payload()).await)
+    ///     quakes.map_retrying(64, async |quake| geocode(quake.payload()).await)
     /// }
     /// ```
     ///
@@ -208,7 +207,6 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// async fn book(bookings: Subscription) -> Result<(), KinesisError> {
     ///     bookings
-    ///         .tolerant()
     ///         .buffer_by_key(32, async |delivery| {
     ///             // One booking of an account at a time, in the order in which they were put.
     ///             balance(delivery.partition_key(), delivery.payload()).await?;
@@ -306,7 +304,6 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// async fn keep_logs(lines: Subscription) -> Result<(), KinesisError> {
     ///     lines
-    ///         .tolerant()
     ///         .buffer_by_shard(8, async |delivery| {
     ///             append(delivery.shard().as_str(), delivery.payload()).await?;
     ///             delivery.ack();
@@ -335,7 +332,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// async fn book(bookings: Subscription) -> Result<(), KinesisError> {
     ///     let account = |booking: &Delivery| booking.payload().first().copied();
-    ///     bookings.tolerant().buffer_by(32, account, async |booking| Ok(booking.ack())).try_collect().await
+    ///     bookings.buffer_by(32, account, async |booking| Ok(booking.ack())).try_collect().await
     /// }
     /// ```
     fn buffer_by<K: Hash, R, F, Fut>(
@@ -436,7 +433,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # async fn look_up(order: Delivery) -> Result<Delivery, KinesisError> { Ok(order) }
     ///
     /// fn enriched(orders: Subscription) -> impl Stream<Item = Result<Delivery, KinesisError>> {
-    ///     orders.tolerant().map_ok(look_up).try_buffer_unordered(64).resequence()
+    ///     orders.map_ok(look_up).try_buffer_unordered(64).resequence()
     /// }
     /// ```
     ///
@@ -491,7 +488,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// # async fn upload(name: String, file: Vec<u8>) -> std::io::Result<()> { Ok(()) }
     ///
     /// async fn archive(lines: Subscription) -> anyhow::Result<()> {
-    ///     let mut files = lines.tolerant().fold_by_shard(|_| Vec::new(), |file, line| file.write(line.payload()));
+    ///     let mut files = lines.fold_by_shard(|_| Vec::new(), |file, line| file.write(line.payload()));
     ///     while let Some(file) = files.try_next().await? {
     ///         upload(file.position.to_string(), file.value).await?;
     ///         file.acks.ack();
@@ -521,7 +518,6 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// async fn archive(quakes: Subscription) -> Result<(), KinesisError> {
     ///     quakes
-    ///         .tolerant()
     ///         .map_ok(|quake| quake.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     ///         .batches(500)?
     ///         .try_for_each(async |batch| {

@@ -22,7 +22,7 @@ use crate::{
 /// ```
 /// use kinesis_stream::{FanOut, KinesisStream};
 ///
-/// let quakes = KinesisStream::new("quakes").fan_out(FanOut::registered("quake-alerts"));
+/// let quakes = KinesisStream::reliable("quakes").fan_out(FanOut::registered("quake-alerts"));
 /// # let _ = quakes;
 /// ```
 ///

@@ -47,7 +47,7 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 /// async fn run<D: SinkDatabase>(broker: &ConnectedKinesisBroker, database: D) -> Result<(), KinesisError> {
 ///     let sink = DatabaseSink::new(database);
 ///     let quakes = broker.subscribe(sink.resume("quakes")).await?;
-///     sink.write(quakes.tolerant(), async |transaction, quakes| insert::<D>(transaction, quakes).await).await
+///     sink.write(quakes, async |transaction, quakes| insert::<D>(transaction, quakes).await).await
 /// }
 /// ```
 ///

@@ -401,24 +401,19 @@ impl DeliveredRecord {
         let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, .. } = self;
         let (context, settings) = (&shard.context, &shard.context.settings);
         let (symptom, delay) = (nack.symptom()?, settings.retries.backoff(*attempts));
-        if nack.requested_delay().is_some() && !settings.pause_on_outage {
-            return None;
-        }
         // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
-        // exempt any failure that could be caused by an outage.
+        // exempt the failure, which could be caused by an outage.
         if shard.assignment(record_id.generation()) == Assignment::Revoked {
-            let is_in_doubt = settings.pause_on_outage || matches!(nack, Nack::Unavailable | Nack::TimedOut);
-            return is_in_doubt.then_some(delay);
+            return Some(delay);
         }
-        let needs_evidence = settings.pause_on_outage || settings.retries.max_attempts.is_some();
-        let is_inherited_unsettled = needs_evidence && shard.is_inherited_unsettled(*record_id);
+        let is_inherited_unsettled = shard.is_inherited_unsettled(*record_id);
         if is_inherited_unsettled && shard.awaits_listed_records(record_id.generation()) {
             context.breaker.on_skipping_acked_records();
         }
         let is_last_attempt = !decided.is_retry();
-        // An outage exempts a record that keeps its shard or a bounded read from ending only for a grace period (L12).
+        // An outage exempts a record that keeps its shard or a bounded read from ending only for a grace period (B3).
         // This needs `max_attempts`: without a limit, counting the attempts would only lengthen the backoff.
-        let blocks_end = settings.is_reliable && settings.retries.max_attempts.is_some() && shard.is_ending();
+        let blocks_end = settings.retries.max_attempts.is_some() && shard.is_ending();
         let mut attempt = FailedAttempt {
             function,
             symptom,

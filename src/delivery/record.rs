@@ -186,8 +186,7 @@ impl<T> Delivery<T> {
         &self.acker.delivered.record.sequence_number
     }
 
-    /// Returns the zero-based index of the record within its aggregated record, or `None` for a plain record. See
-    /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate).
+    /// Returns the zero-based index of the record within its aggregated record, or `None` for a plain record.
     pub fn sub_sequence_number(&self) -> Option<u64> {
         Some(self.aggregated()?.sub_sequence_number)
     }
@@ -405,8 +404,8 @@ impl<T> Delivery<T> {
     /// with a jittered backoff that doubles from 0.1 s to at most 4 s. The first acknowledgement ends the outage.
     /// [`health`](crate::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
     ///
-    /// If your handler cannot distinguish an outage from a poison record, set
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
+    /// If your handler cannot distinguish an outage from a poison record, nack the record. The library then
+    /// [infers](crate::KinesisStream::max_attempts) an outage when every record fails.
     ///
     /// ```
     /// # use std::io::ErrorKind;
@@ -431,8 +430,7 @@ impl<T> Delivery<T> {
     /// [`KinesisError::AttemptsSpent`] instead. Both carry the record and the reason, truncated to 1,024 bytes. This
     /// method does not require a runtime.
     ///
-    /// The record is settled once its dead letter is written. Yielding the error also settles the record under
-    /// `KinesisStream::new`, but never under [`KinesisStream::reliable`](crate::KinesisStream::reliable). In
+    /// The record is settled once its dead letter is written. Yielding the error does not settle it. In
     /// [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key), the record's key continues immediately, unless you
     /// use [`resume_from`](crate::KinesisStream::resume_from).
     ///

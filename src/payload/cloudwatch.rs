@@ -81,7 +81,7 @@ struct Event {
 /// use kinesis_stream::{payload, prelude::*};
 ///
 /// fn events(logs: Subscription) -> impl Stream<Item = Result<Delivery<payload::LogEvent>, KinesisError>> {
-///     logs.tolerant().split_each(payload::cloudwatch_logs)
+///     logs.split_each(payload::cloudwatch_logs)
 /// }
 /// ```
 ///

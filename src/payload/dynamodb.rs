@@ -111,7 +111,7 @@ enum Unit {
 /// }
 ///
 /// fn orders(table: Subscription) -> impl Stream<Item = Result<Delivery<payload::TableChange<Order>>, KinesisError>> {
-///     table.tolerant().decode_each(|bytes| payload::table_change(bytes)?.typed())
+///     table.decode_each(|bytes| payload::table_change(bytes)?.typed())
 /// }
 /// ```
 ///
@@ -177,7 +177,7 @@ impl TableChange<Item> {
     /// use kinesis_stream::{payload, prelude::*};
     ///
     /// fn rows(changes: Subscription) -> impl Stream<Item = Result<Delivery<payload::PlainChange>, KinesisError>> {
-    ///     changes.tolerant().decode_each(|bytes| payload::table_change(bytes).map(payload::TableChange::plain))
+    ///     changes.decode_each(|bytes| payload::table_change(bytes).map(payload::TableChange::plain))
     /// }
     /// ```
     #[must_use]

@@ -77,7 +77,7 @@ pub struct GlueRecord {
 /// use kinesis_stream::{payload, prelude::*};
 ///
 /// fn unwrapped(records: Subscription) -> impl Stream<Item = Result<Delivery<payload::GlueRecord>, KinesisError>> {
-///     records.tolerant().decode_each(payload::glue)
+///     records.decode_each(payload::glue)
 /// }
 /// ```
 ///

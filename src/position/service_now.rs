@@ -80,7 +80,7 @@ impl ServiceNow {
     /// Returns how long to wait until both the forced and the initial position have certainly passed on the service's
     /// clock.
     pub(crate) fn time_until_start(self, settings: &StartSettings) -> Duration {
-        let positions = [&settings.forced, &settings.initial].into_iter().flatten();
+        let positions = settings.forced.iter().chain([&settings.initial]);
         positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
     }
 
@@ -137,13 +137,11 @@ impl ServiceNow {
     pub(crate) fn start_settings(
         self,
         forced: Option<KinesisPosition>,
-        initial: Option<KinesisPosition>,
+        initial: KinesisPosition,
     ) -> Result<StartSettings, KinesisError> {
-        let is_initial_ago = matches!(initial, Some(KinesisPosition(RequestedPosition::Ago(_))));
-        let resolve_setting = |setting, requested: Option<KinesisPosition>| {
-            requested.map(|position| self.clamp_future(setting, self.resolve(position))).transpose()
-        };
-        let (forced, initial) = (resolve_setting("start_at", forced)?, resolve_setting("initial_position", initial)?);
+        let is_initial_ago = matches!(initial.0, RequestedPosition::Ago(_));
+        let forced = forced.map(|position| self.clamp_future("start_at", self.resolve(position))).transpose()?;
+        let initial = self.clamp_future("initial_position", self.resolve(initial))?;
         Ok(StartSettings { forced, initial, is_initial_ago })
     }
 }
@@ -272,13 +270,13 @@ mod tests {
     // R6
     #[test]
     fn a_refusal_names_the_setting() {
-        let at = |millis| Some(KinesisPosition::timestamp(millis));
+        let at = KinesisPosition::timestamp;
         let plan = |forced, initial| {
-            ServiceNow::new(Some(0), 0).start_settings(at(forced), at(initial)).map_err(|refused| refused.to_string())
+            ServiceNow::new(Some(0), 0).start_settings(Some(at(forced)), at(initial)).map_err(|refused| refused.to_string())
         };
-        let present = Some(Position::Timestamp(999));
+        let present = Position::Timestamp(999);
         let settled = plan(59_999, 59_999).unwrap();
-        assert_eq!(settled, StartSettings { forced: present.clone(), initial: present, is_initial_ago: false });
+        assert_eq!(settled, StartSettings { forced: Some(present.clone()), initial: present, is_initial_ago: false });
         assert_eq!(ServiceNow::new(Some(0), 0).time_until_start(&settled), Duration::from_millis(999));
         assert!(plan(60_000, 59_999).unwrap_err().starts_with("invalid start_at: "));
         assert!(plan(59_999, 60_000).unwrap_err().starts_with("invalid initial_position: "));

@@ -64,9 +64,9 @@ impl StopPoint {
     }
 
     /// Rejects a bounded read whose start timestamp is not before its stop time.
-    pub(crate) fn check_start(&self, start: Option<&Position>) -> Result<(), KinesisError> {
+    pub(crate) fn check_start(&self, start: &Position) -> Result<(), KinesisError> {
         match (self, start) {
-            (Self::Time(end), Some(Position::Timestamp(begin))) if begin >= end => {
+            (Self::Time(end), Position::Timestamp(begin)) if begin >= end => {
                 let [begin, end] = [begin, end].map(|millis| KinesisPosition::timestamp(*millis));
                 let problem = format!("expected a time after the start; given: {end}, the start is {begin}");
                 Err(KinesisError::invalid("stop_at", problem))

@@ -236,7 +236,7 @@ impl ShardReader {
     /// retention period from the outset (H7).
     pub(crate) fn mark_resuming_earlier_start(&mut self) {
         let settings = &self.context.settings;
-        let mut positions = settings.start_at.iter().chain(&settings.initial_position);
+        let mut positions = settings.start_at.iter().chain([&settings.initial_position]);
         if let Origin::Timestamp(start_time) = self.resume_at
             && positions.all(|position| *position == KinesisPosition::latest())
         {

@@ -396,8 +396,8 @@ impl SubscriptionContext {
     pub(crate) fn warn_if_sink_fails(&self) {
         // Ignore a very short run of failures: a batch reports its failures before its successes.
         let lasting_failure =
-            self.breaker.sink_failure(false).filter(|(failure, _)| failure.lasted >= SAME_CALL_WINDOW);
-        let Some((failure, symptom)) = lasting_failure else { return };
+            self.breaker.sink_failure(false).filter(|failure| failure.lasted >= SAME_CALL_WINDOW);
+        let Some(failure) = lasting_failure else { return };
         if !self.lifecycle.is_running() {
             return;
         }
@@ -405,14 +405,8 @@ impl SubscriptionContext {
             "the sink is unavailable: delivery is paused until a probe succeeds. The outage is inferred from ten \
              records that failed in a row. If the sink is down, restore it. If the records are bad, reject them, as \
              with `HandlerError::reject`"
-        } else if failure.is_paused {
-            "the sink is unavailable: delivery is paused until a probe succeeds"
-        } else if symptom == FailureSymptom::Timeout {
-            "every call times out: the sink may hang. These calls spend no attempts until one succeeds, or until no \
-             new record has failed for twice the longest `retry_backoff`. Set `pause_on_outage` for longer outages"
         } else {
-            "every record fails: if the sink is down, good records spend their attempts. Set `pause_on_outage`, or \
-             settle with `unavailable`. If the records are bad, reject them, as with `HandlerError::reject`"
+            "the sink is unavailable: delivery is paused until a probe succeeds"
         };
         let severity = self.warnings.severity(WarningCause::for_message(message).with_reason(&failure.reason));
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");

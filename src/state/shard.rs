@@ -12,7 +12,7 @@
 //! - `consumer_side`: the methods for the stream and its deliveries, such as `deliver`, `ack` and `commit`.
 //! - `blockage`: whether the shard is blocked by unsettled records that an open chunk may hold.
 //! - `nacked`: the handling of a record from its nack until it is redelivered or given up.
-//! - `unresolved`: the records that a reliable subscription has yielded in an error.
+//! - `unresolved`: the records that the subscription has yielded in an error.
 //! - `leave`: giving the shard up.
 //! - `order_side`: the methods for resequencers, and for sinks that store positions.
 //! - `ack_set_side`: the methods for `AckSet`s.
@@ -57,6 +57,7 @@ mod watchdog_side;
 mod write_failure;
 
 pub(crate) use crate::state::shard::{
+    nacked::UnresolvedCause,
     blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,

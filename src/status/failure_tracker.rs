@@ -2,7 +2,7 @@
 //! callers pass the time in.
 //!
 //! **A failure that needs an operator is escalated periodically.** Each failed call is an error of class `Transient`,
-//! which a tolerant pipeline does not see. Once such failures have persisted for the subscription's `patience`, one
+//! which the stream hides by default. Once such failures have persisted for the subscription's `patience`, one
 //! transient error per `patience` interval is replaced by an error of class `Lasting`.
 //!
 //! **Only a success clears a failure.** A throttle or a timeout in between does not show that a missing permission has

@@ -57,7 +57,7 @@ pub(crate) enum HeldBy {
     Overload,
     /// The library, until the record's dead letter is written.
     DeadLetter,
-    /// No holder: a reliable subscription has yielded the record in an error, which does not settle it (L12).
+    /// No holder: the subscription has yielded the record in an error, which does not settle it (L12).
     YieldedError,
     /// A fold whose position the sink stores.
     Fold,
@@ -92,7 +92,8 @@ impl fmt::Display for HeldBy {
             }
             Self::YieldedError => f.write_str(
                 "the record has no dead letter, and its error does not settle it. Set `dead_letter` or \
-                 `dead_letter_with` to a destination that accepts the record, and restart",
+                 `dead_letter_with` to a destination that accepts the record, and restart. If the record is a refused \
+                 aggregate, remove `refuse_aggregates` instead",
             ),
             Self::Fold => f.write_str("the fold with the record is due and not settled. Check the write of the fold"),
             Self::AckSet => f.write_str("an `AckSet` holds the record. Settle the set sooner"),

@@ -99,8 +99,8 @@ pub struct SubscriptionStats {
     /// Whether the lag has kept growing for minutes while the sink refused records as overloaded.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) is_falling_behind: bool,
-    /// The number of errors of each class so far. Includes the errors that [`tolerant`](crate::Subscription::tolerant)
-    /// hides, and errors that have not been taken from the stream. Monitor [`loss`](ErrorCounts::loss) in particular.
+    /// The number of errors of each class so far. Includes the errors that the stream hides, and errors that have not
+    /// been taken from it. Monitor [`loss`](ErrorCounts::loss) in particular.
     pub errors: ErrorCounts,
     /// The last error of class [`Loss`](crate::ErrorClass::Loss), and the time since it occurred.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged_error"))]
@@ -185,8 +185,7 @@ pub struct OngoingFailure {
 /// An ongoing failure of your sink. `Display` describes it in one line.
 ///
 /// No record has succeeded since a handler declared its sink [unavailable](crate::Delivery::unavailable), or ten
-/// different records have failed in a row. With [`pause_on_outage`](crate::KinesisStream::pause_on_outage), a single
-/// record that fails its last attempt is enough.
+/// different records have failed in a row. A single record that fails its last attempt is enough too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -197,7 +196,7 @@ pub struct SinkFailure {
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub lasted: Duration,
     /// Whether delivery is paused, so that only probes are delivered. Otherwise the failures use up the records'
-    /// attempts: see [`pause_on_outage`](crate::KinesisStream::pause_on_outage).
+    /// attempts: see [`max_attempts`](crate::KinesisStream::max_attempts).
     pub is_paused: bool,
     /// The reason why delivery is paused, if it is.
     #[cfg_attr(feature = "serde", serde(skip))]
@@ -331,7 +330,7 @@ pub struct ShardStats {
     /// The checkpoint in the lease row, and the time since it was stored or read.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::aged"))]
     pub checkpoint: Option<(Checkpoint, Duration)>,
-    /// The number of records read. With [`deaggregate`](crate::KinesisStream::deaggregate), this counts user records.
+    /// The number of records read. Each user record of an aggregated record counts as one.
     ///
     /// Redeliveries are not counted again, but records that are read again after an expired lease, a seek or a restart
     /// are.

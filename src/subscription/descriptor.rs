@@ -27,12 +27,12 @@ use crate::{
 /// The maximum `poll_interval`. A shard iterator expires after five minutes.
 const MAX_POLL_INTERVAL: Duration = Duration::from_mins(4);
 
-/// The default `max_attempts` of a reliable subscription that has dead letters.
-const RELIABLE_MAX_ATTEMPTS: u32 = 5;
+/// The default `max_attempts` of a subscription that has dead letters.
+const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 
 /// A stream to subscribe to, and how to read it. Start with [`reliable`](Self::reliable).
 ///
-/// The setters document the defaults of [`new`](Self::new). Converting a `&str` gives the same defaults.
+/// A plain name converts to the same value, so `subscribe("quakes")` reads that stream with the default settings.
 ///
 /// `subscribe` validates all settings before it sends any request. A setting outside its limits causes a
 /// [`KinesisError::Invalid`] that names the setting, the limit and the value.
@@ -40,7 +40,7 @@ const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 /// - Consumer name: [`consumer`](Self::consumer).
 /// - Where to start: [`initial_position`](Self::initial_position), [`start_at`](Self::start_at),
 ///   [`resume_from`](Self::resume_from), [`create_if_missing`](Self::create_if_missing).
-/// - Records from the Kinesis Producer Library: [`deaggregate`](Self::deaggregate),
+/// - Records from the Kinesis Producer Library: [`refuse_aggregates`](Self::refuse_aggregates),
 ///   [`discard_foreign_hash_keys`](Self::discard_foreign_hash_keys).
 /// - Where to stop: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at),
 ///   [`drain_timeout`](Self::drain_timeout).
@@ -55,7 +55,7 @@ const RELIABLE_MAX_ATTEMPTS: u32 = 5;
 /// - Leases: [`checkpoint_interval`](Self::checkpoint_interval), [`renew_interval`](Self::renew_interval),
 ///   [`lease_ttl`](Self::lease_ttl), [`list_interval`](Self::list_interval), [`max_leases`](Self::max_leases).
 /// - Fewer duplicates after a deploy: [`remember_acks`](Self::remember_acks).
-/// - Failures that need an operator: [`patience`](Self::patience).
+/// - Errors: [`patience`](Self::patience), [`yield_handled_errors`](Self::yield_handled_errors).
 ///
 /// ```
 /// use std::time::Duration;
@@ -78,8 +78,8 @@ pub struct KinesisStream {
 }
 
 impl KinesisStream {
-    /// Describes the stream with this [name or ARN](Self::new), with safe defaults: **the checkpoint passes a record
-    /// only after you have acknowledged it, or its dead letter is written.** The exceptions are
+    /// Describes the stream with this name or ARN, with safe defaults: **the checkpoint passes a record only
+    /// after you have acknowledged it, or its dead letter is written.** The exceptions are
     /// [`ack_on_drop`](Self::ack_on_drop), and the settings that skip records on purpose, such as
     /// [`start_at`](Self::start_at) and [`max_age`](Self::max_age).
     ///
@@ -91,12 +91,13 @@ impl KinesisStream {
     /// # }
     /// ```
     ///
-    /// Unlike with [`new`](Self::new), the subscription starts at the [`horizon`](KinesisPosition::horizon), enables
-    /// [`deaggregate`](Self::deaggregate) and [`pause_on_outage`](Self::pause_on_outage), and is
-    /// [`tolerant`](crate::Subscription::tolerant). If dead letters are configured, a record gets five
-    /// [attempts](Self::max_attempts). The setters can override the start position and the attempt limit, and
-    /// [`tolerant_with`](crate::Subscription::tolerant_with) still sees the hidden errors. "Reliable subscriptions" in
-    /// `docs/semantics.md` lists all differences. A rolling deploy can switch between the two constructors.
+    /// By default, a subscription:
+    ///
+    /// - starts a shard without a checkpoint at its oldest record: see [`initial_position`](Self::initial_position);
+    /// - delivers the user records inside aggregated records: see [`refuse_aggregates`](Self::refuse_aggregates);
+    /// - hides the errors that the library handles: see [`yield_handled_errors`](Self::yield_handled_errors);
+    /// - gives a record five attempts if it has dead letters, and pauses when every record fails: see
+    ///   [`max_attempts`](Self::max_attempts).
     ///
     /// **Configure dead letters if your program can give up on a record.** Without dead letters, such a record is
     /// yielded in [`KinesisError::AttemptsSpent`] and stays unsettled, so every start delivers it again. If your
@@ -106,28 +107,14 @@ impl KinesisStream {
     /// position is past a record that the sink rejected, or named as failed in a
     /// [`BatchFailures`](crate::BatchFailures).
     ///
-    /// Inferring outages from failures has two drawbacks:
-    ///
-    /// - A run of poison records looks like an outage: after 500 in a row, a good record is delayed by about 45 s
-    ///   instead of 1 s. **Ten or more stall an open shard for good** if no good record can follow them, because they
-    ///   block every key of an ordered step or fill [`max_in_flight`](Self::max_in_flight). The log and the health
-    ///   report the stall. [`reject`](crate::Delivery::reject) avoids both.
-    /// - To keep bad records from blocking a closed shard or a bounded read forever, their failures count as attempts
-    ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
-    ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
-    pub fn reliable(stream: impl Into<String>) -> Self {
-        Self::new(stream)
-    }
-
-    /// Describes a stream with every setting at its default. **New programs should use [`reliable`](Self::reliable),**
-    /// because these defaults can skip records.
+    /// # Names and ARNs
     ///
     /// A name has 1 to 128 characters, each a letter, a digit, `_`, `.` or `-`. You can pass an ARN instead, which may
     /// belong to another account:
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let theirs = KinesisStream::new("arn:aws:kinesis:eu-west-1:123456789012:stream/quakes");
+    /// let theirs = KinesisStream::reliable("arn:aws:kinesis:eu-west-1:123456789012:stream/quakes");
     /// # let _ = theirs;
     /// ```
     ///
@@ -138,7 +125,8 @@ impl KinesisStream {
     /// consumer that has read a stream by its name therefore cannot continue by its ARN: `subscribe` rejects that,
     /// because the consumer would restart at its [`initial_position`](Self::initial_position). A switch from the ARN to
     /// the name is not detected.
-    pub fn new(stream: impl Into<String>) -> Self {
+    #[doc(alias = "new")]
+    pub fn reliable(stream: impl Into<String>) -> Self {
         Self { name: stream.into(), consumer: None, settings: Settings::default() }
     }
 
@@ -151,8 +139,8 @@ impl KinesisStream {
     /// ```no_run
     /// # use kinesis_stream::prelude::*;
     /// # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
-    /// let archive = broker.subscribe(KinesisStream::new("quakes").consumer("archive")).await?;
-    /// let alerts = broker.subscribe(KinesisStream::new("quakes").consumer("alerts")).await?;
+    /// let archive = broker.subscribe(KinesisStream::reliable("quakes").consumer("archive")).await?;
+    /// let alerts = broker.subscribe(KinesisStream::reliable("quakes").consumer("alerts")).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -173,7 +161,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use kinesis_stream::{KinesisPosition, KinesisStream};
-    /// let replay = KinesisStream::new("quakes").start_at(KinesisPosition::horizon()).stop_at_tip();
+    /// let replay = KinesisStream::reliable("quakes").start_at(KinesisPosition::horizon()).stop_at_tip();
     /// # let _ = replay;
     /// ```
     pub fn start_at(mut self, position: KinesisPosition) -> Self {
@@ -183,8 +171,8 @@ impl KinesisStream {
 
     /// Sets where to start in a shard that has no checkpoint. A shard with a checkpoint resumes at the checkpoint.
     ///
-    /// The default is [`horizon`](KinesisPosition::horizon) with [`reliable`](Self::reliable), and
-    /// [`latest`](KinesisPosition::latest) otherwise. The children of a split or merge are read from their first
+    /// The default is [`horizon`](KinesisPosition::horizon). With [`latest`](KinesisPosition::latest), a new consumer
+    /// skips the records that the stream already has. The children of a split or merge are read from their first
     /// record, or from the timestamp if that is later. A timestamp that is a minute or more ahead of the service's
     /// clock is rejected.
     ///
@@ -192,7 +180,7 @@ impl KinesisStream {
     /// shard without a checkpoint, and no lease row still stores the time of the first start, the shard opens at its
     /// oldest record.
     pub fn initial_position(mut self, position: KinesisPosition) -> Self {
-        self.settings.initial_position = Some(position);
+        self.settings.initial_position = position;
         self
     }
 
@@ -221,11 +209,11 @@ impl KinesisStream {
     ///
     /// async fn archive(broker: &ConnectedKinesisBroker, sink: Sink) -> Result<(), KinesisError> {
     ///     let claims = sink.clone();
-    ///     let quakes = KinesisStream::new("quakes").resume_from(move |shard, epoch| {
+    ///     let quakes = KinesisStream::reliable("quakes").resume_from(move |shard, epoch| {
     ///         let sink = claims.clone();
     ///         async move { sink.claim(&shard, epoch).await.map(|(held, position)| SinkClaim::new(held, position)) }
     ///     });
-    ///     let batches = broker.subscribe(quakes).await?.tolerant().batches(500)?;
+    ///     let batches = broker.subscribe(quakes).await?.batches(500)?;
     ///     // Writes one batch per shard at a time, each only after the earlier batches took effect.
     ///     batches.process(8, async |batch| sink.write(&batch).await).in_order().await
     /// }
@@ -277,7 +265,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;
-    /// let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).adopt_checkpoints();
+    /// let orders = KinesisStream::reliable("orders").adopt_checkpoints();
     /// ```
     ///
     /// Stop the old instances first: if an old instance takes a shard back and writes more records, the sink writes
@@ -310,36 +298,34 @@ impl KinesisStream {
         self
     }
 
-    /// Delivers the user records inside aggregated records, for streams that the Kinesis Producer Library (KPL) writes
-    /// to. [`reliable`](Self::reliable) enables this.
+    /// Yields [`KinesisError::AggregatedRecord`] for each record that the Kinesis Producer Library (KPL) has
+    /// aggregated, instead of its user records. Off by default.
     ///
-    /// Without this setting, the stream yields [`KinesisError::AggregatedRecord`] for each aggregated record, because a
-    /// consumer that does not expect aggregation would handle several records as one.
+    /// The error does not settle its record, and the record does not become a dead letter. The checkpoint therefore
+    /// stops before the first aggregated record, until you remove this setting. Use it where an aggregated record means
+    /// that a producer is misconfigured.
     ///
-    /// Each user record is a separate [`Delivery`](crate::Delivery), with its own partition key,
+    /// Without this setting, each user record is a separate [`Delivery`](crate::Delivery), with its own partition key,
     /// [`explicit_hash_key`](crate::Delivery::explicit_hash_key) and
     /// [`sub_sequence_number`](crate::Delivery::sub_sequence_number). It is settled, redelivered, counted and written
     /// to the dead-letter stream separately. After a restart in the middle of an aggregated record, the user records
-    /// that the checkpoint covers are not delivered again. Plain records are delivered as usual.
+    /// that the checkpoint covers are not delivered again.
     ///
-    /// If a user record refers to a key that is missing from its aggregated record, its key cannot be determined. No
-    /// part of the aggregated record is then delivered: the stream yields [`KinesisError::AggregatedRecord`] with all
-    /// its bytes, or writes them as a [dead letter](Self::dead_letter).
+    /// This setting and [`discard_foreign_hash_keys`](Self::discard_foreign_hash_keys) replace each other.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let clicks = KinesisStream::new("clicks").deaggregate();
+    /// let clicks = KinesisStream::reliable("clicks").refuse_aggregates();
     /// # let _ = clicks;
     /// ```
-    pub fn deaggregate(mut self) -> Self {
-        if self.settings.aggregates == AggregateMode::YieldError {
-            self.settings.aggregates = AggregateMode::Deliver;
-        }
+    pub fn refuse_aggregates(mut self) -> Self {
+        self.settings.aggregates = AggregateMode::YieldError;
         self
     }
 
-    /// Like [`deaggregate`](Self::deaggregate), but also discards every user record whose hash key belongs to another
-    /// shard. Off by default. **Use this only if the KPL is the stream's only producer;** otherwise it loses records.
+    /// Discards every user record of an aggregated record whose hash key belongs to another shard. Off by default.
+    /// **Use this only if the Kinesis Producer Library (KPL) is the stream's only producer;** otherwise it loses
+    /// records.
     ///
     /// After a split or merge, the KPL may put an aggregated record into a shard that does not own all its hash keys.
     /// The KPL then resends the misplaced user records to the right shard, so a consumer gets them twice. This setting
@@ -348,8 +334,8 @@ impl KinesisStream {
     ///
     /// A stream whose record distribution strategy is `AUTO` ignores hash keys. The subscription checks the strategy
     /// before it discards, and discards nothing once it has seen `AUTO`. **After a switch back from `AUTO`, it cannot
-    /// detect the records written earlier:** use `deaggregate` until the records that were written under `AUTO` have
-    /// expired.
+    /// detect the records written earlier:** remove this setting until the records that were written under `AUTO`
+    /// have expired.
     ///
     /// [`ShardStats::foreign_hash_keys`](crate::ShardStats::foreign_hash_keys) counts the discarded user records.
     pub fn discard_foreign_hash_keys(mut self) -> Self {
@@ -357,31 +343,29 @@ impl KinesisStream {
         self
     }
 
-    /// Infers an outage of your sink when ten different records fail with no success in between. This is a circuit
-    /// breaker for handlers that cannot distinguish an outage from a poison record.
+    /// Yields the errors that the library handles itself: those of the classes
+    /// [`Transient`](crate::ErrorClass::Transient), such as a failed read, and [`Loss`](crate::ErrorClass::Loss). Off
+    /// by default: they are only logged, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
     ///
-    /// [`reliable`](Self::reliable) enables this. With [`new`](Self::new), set it together with
-    /// [`max_attempts`](Self::max_attempts), unless your handler calls [`unavailable`](crate::Delivery::unavailable).
+    /// The stream continues after such an error, but a `try_` pipeline ends at it. To watch these errors without that,
+    /// use [`tolerant_with`](crate::Subscription::tolerant_with), which hides them even with this setting.
     ///
-    /// During an outage, failures do not count as attempts, and only probes are delivered, at least every 4 s: up to 64
-    /// failed or new records, in rotation. A successful probe ends the outage. Records that still fail afterwards are
-    /// poison records, and use up their attempts.
-    ///
-    /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
-    /// until one of two things happens: the same function succeeds in a call that started after the record's first
-    /// failure, or no new record has started to fail for a grace period. The grace period is twice the maximum
-    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. Meanwhile, a warning is logged, and the record is
-    /// retried with increasing backoff.
-    ///
-    /// With `reliable`, the grace period also limits an outage for records that block a closed shard or the end of a
-    /// bounded read, because no later record could end the outage. Their failures then count as attempts again.
-    ///
+    /// ```no_run
+    /// # use kinesis_stream::prelude::*;
+    /// # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
+    /// let mut quakes = broker.subscribe(KinesisStream::reliable("quakes").yield_handled_errors()).await?;
+    /// while let Some(item) = quakes.next().await {
+    ///     match item {
+    ///         Ok(quake) => quake.ack(),
+    ///         Err(error) if error.class() == ErrorClass::Transient => eprintln!("retrying: {error}"),
+    ///         Err(error) => return Err(error),
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
     /// ```
-    /// let quakes = kinesis_stream::KinesisStream::new("quakes");
-    /// let quakes = quakes.max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
-    /// ```
-    pub fn pause_on_outage(mut self) -> Self {
-        self.settings.pause_on_outage = true;
+    pub fn yield_handled_errors(mut self) -> Self {
+        self.settings.yields_handled_errors = true;
         self
     }
 
@@ -407,7 +391,7 @@ impl KinesisStream {
     /// written.
     ///
     /// ```
-    /// let orders = kinesis_stream::KinesisStream::new("orders");
+    /// let orders = kinesis_stream::KinesisStream::reliable("orders");
     /// let orders = orders.dead_letter("orders-dead").stop_after_rejections(100);
     /// ```
     pub fn stop_after_rejections(mut self, records: u32) -> Self {
@@ -465,7 +449,7 @@ impl KinesisStream {
     /// ```
     /// # use kinesis_stream::{KinesisError, KinesisPosition, KinesisStream};
     /// // Continues where it stopped if it is started again.
-    /// let backfill = KinesisStream::new("quakes")
+    /// let backfill = KinesisStream::reliable("quakes")
     ///     .consumer("backfill-may")
     ///     .initial_position("2026-05-01T00:00:00Z".parse()?)
     ///     .stop_at("2026-06-01T00:00:00Z".parse()?);
@@ -500,7 +484,7 @@ impl KinesisStream {
     /// ```
     /// # use std::time::Duration;
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::new("quakes").retry_backoff(Duration::from_millis(200)..=Duration::from_secs(10));
+    /// let quakes = KinesisStream::reliable("quakes").retry_backoff(Duration::from_millis(200)..=Duration::from_secs(10));
     /// # let _ = quakes;
     /// ```
     pub fn retry_backoff(mut self, pauses: RangeInclusive<Duration>) -> Self {
@@ -510,13 +494,12 @@ impl KinesisStream {
 
     /// Sets the maximum number of attempts per record: at least 1.
     ///
-    /// With [`reliable`](Self::reliable) and dead letters, the default is 5, and `u32::MAX` lifts that limit. Otherwise
-    /// there is no limit by default, because giving up on a record should be your decision.
+    /// With dead letters, the default is 5, and `u32::MAX` lifts that limit. Otherwise there is no limit by default,
+    /// because giving up on a record should be your decision.
     ///
-    /// A record can be delivered more often than this, because a failure during an outage does not count as an attempt:
-    /// see [`unavailable`](crate::Delivery::unavailable). With [`pause_on_outage`](Self::pause_on_outage), the last
-    /// attempt is also repeated until there is evidence that the sink works, for up to 2 minutes by default.
-    /// [`attempt`](crate::Delivery::attempt) does not increase during these repeats.
+    /// A record can be delivered more often than this, because neither a [postponement](crate::Delivery::nack_after)
+    /// nor a failure during an [outage](#outages) counts as an attempt. [`attempt`](crate::Delivery::attempt) does not
+    /// increase during these repeats.
     ///
     /// A record has exhausted its attempts once it was nacked this many times, by [`nack`](crate::Delivery::nack) or by
     /// a drop that redelivers. [`reject`](crate::Delivery::reject) exhausts them immediately, even without a limit. The
@@ -536,6 +519,29 @@ impl KinesisStream {
     ///
     /// The limit on attempts therefore does not stop a record that kills the process: the record is redelivered after
     /// every restart. Only the handler can stop such a record.
+    ///
+    /// # Outages
+    ///
+    /// An outage of your sink begins when your code reports it with [`unavailable`](crate::Delivery::unavailable), or
+    /// when ten different records fail with no success in between. Only probes are then delivered, at least every 4 s:
+    /// up to 64 failed or new records, in rotation. A successful probe ends the outage. Records that still fail
+    /// afterwards are poison records, and use up their attempts.
+    ///
+    /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
+    /// until one of two things happens: the same function succeeds in a call that started after the record's first
+    /// failure, or no new record has started to fail for a grace period. The grace period is twice the maximum
+    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. Meanwhile, a warning is logged, and the record is
+    /// retried with increasing backoff.
+    ///
+    /// Inferring outages from failures has two drawbacks:
+    ///
+    /// - A run of poison records looks like an outage: after 500 in a row, a good record is delayed by about 45 s
+    ///   instead of 1 s. **Ten or more stall an open shard for good** if no good record can follow them, because they
+    ///   block every key of an ordered step or fill [`max_in_flight`](Self::max_in_flight). The log and the health
+    ///   report the stall. [`reject`](crate::Delivery::reject) avoids both.
+    /// - To keep bad records from blocking a closed shard or a bounded read forever, their failures count as attempts
+    ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
+    ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.settings.retries.max_attempts = Some(attempts);
         self
@@ -550,8 +556,7 @@ impl KinesisStream {
     /// Without the second permission, `subscribe` logs a warning and starts without the check.
     ///
     /// A record exhausts its attempts through [`reject`](crate::Delivery::reject), or by reaching
-    /// [`max_attempts`](Self::max_attempts), which is 5 with [`reliable`](Self::reliable). With [`new`](Self::new) and
-    /// no `max_attempts`, the dead-letter stream gets only rejected records.
+    /// [`max_attempts`](Self::max_attempts), which is 5 by default.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -586,7 +591,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::new("quakes").dead_letter_with(async |letter| {
+    /// let quakes = KinesisStream::reliable("quakes").dead_letter_with(async |letter| {
     ///     let record = letter.record();
     ///     let path = format!("dead/{}-{}", record.shard(), record.extended_sequence_number());
     ///     tokio::fs::write(path, record.payload()).await
@@ -663,7 +668,7 @@ impl KinesisStream {
     /// ```
     /// # use std::time::Duration;
     /// # use kinesis_stream::{KinesisStream, TooOld};
-    /// let alerts = KinesisStream::new("alerts").max_age(Duration::from_secs(900)).too_old(TooOld::Skip);
+    /// let alerts = KinesisStream::reliable("alerts").max_age(Duration::from_secs(900)).too_old(TooOld::Skip);
     /// # let _ = alerts;
     /// ```
     pub fn max_age(mut self, age: Duration) -> Self {
@@ -706,7 +711,7 @@ impl KinesisStream {
     /// ```
     /// use kinesis_stream::{FanOut, KinesisStream};
     ///
-    /// let quakes = KinesisStream::new("quakes").fan_out(FanOut::registered("quake-alerts"));
+    /// let quakes = KinesisStream::reliable("quakes").fan_out(FanOut::registered("quake-alerts"));
     /// # let _ = quakes;
     /// ```
     ///
@@ -837,12 +842,11 @@ impl KinesisStream {
     ///   hand-over, and about 90 after a crash;
     /// - if they follow the first record of an open [`AckSet`](crate::AckSet) or fold, or a record that is set aside
     ///   without a written dead letter;
-    /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change of
-    ///   [`deaggregate`](Self::deaggregate), or an owner without this setting;
+    /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change in how
+    ///   [aggregated records](Self::refuse_aggregates) are read, or an owner without this setting;
     /// - with [`ack_on_drop`](Self::ack_on_drop): after a rewind, or if the subscription is dropped before its end;
-    /// - if a [`stop_at`](Self::stop_at) position lies among them, or if [`pause_on_outage`](Self::pause_on_outage)
-    ///   needs them to distinguish a poison record from an outage, as when a record of a quiet stream still fails after
-    ///   ten seconds.
+    /// - if a [`stop_at`](Self::stop_at) position lies among them, or if they are needed to distinguish a poison
+    ///   record from an outage, as when a record of a quiet stream still fails after ten seconds.
     ///
     /// The next reader delivers an unsettled record without repeating the newer, settled records of its key. The old
     /// record can therefore overwrite a newer value, unless the previous owner processed each key in order.
@@ -855,7 +859,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::new("quakes").remember_acks();
+    /// let quakes = KinesisStream::reliable("quakes").remember_acks();
     /// # let _ = quakes;
     /// ```
     pub fn remember_acks(mut self) -> Self {
@@ -875,7 +879,7 @@ impl KinesisStream {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let quakes = kinesis_stream::KinesisStream::new("quakes").min_commit_interval(Duration::from_millis(500));
+    /// let quakes = kinesis_stream::KinesisStream::reliable("quakes").min_commit_interval(Duration::from_millis(500));
     /// ```
     pub fn min_commit_interval(mut self, interval: Duration) -> Self {
         self.settings.min_commit_interval = interval;
@@ -921,7 +925,7 @@ impl KinesisStream {
     /// # use std::time::Duration;
     /// # use kinesis_stream::KinesisStream;
     /// let quakes =
-    ///     KinesisStream::new("quakes").renew_interval(Duration::from_secs(15)).lease_ttl(Duration::from_secs(45));
+    ///     KinesisStream::reliable("quakes").renew_interval(Duration::from_secs(15)).lease_ttl(Duration::from_secs(45));
     /// # let _ = quakes;
     /// ```
     pub fn renew_interval(mut self, interval: Duration) -> Self {
@@ -964,7 +968,7 @@ impl KinesisStream {
     /// ```
     /// use kinesis_stream::KinesisStream;
     ///
-    /// let orders = KinesisStream::new("orders").balance_by_throughput();
+    /// let orders = KinesisStream::reliable("orders").balance_by_throughput();
     /// # let _ = orders;
     /// ```
     pub fn balance_by_throughput(mut self) -> Self {
@@ -977,8 +981,7 @@ impl KinesisStream {
     ///
     /// Such failures are a missing permission, a missing lease table or dead-letter stream, a table with a different
     /// key, and an unusable KMS key. After this time, the stream yields one [`KinesisError::Lasting`] per `patience`
-    /// interval, even to a [tolerant](crate::Subscription::tolerant) pipeline. The library keeps retrying. Two minutes
-    /// is longer than a new permission or table takes to propagate.
+    /// interval. The library keeps retrying. Two minutes is longer than a new permission or table takes to propagate.
     ///
     /// This setting also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
     /// while the shard is at one of its limits or at its end, with a minimum of 10 s. The subscription then ends with
@@ -1002,14 +1005,14 @@ impl KinesisStream {
     /// Validates all settings, and returns the stream name or ARN together with the settings. Also fills in the
     /// defaults that depend on other settings.
     pub(crate) fn into_validated(mut self) -> Result<(String, Settings), KinesisError> {
-        if self.settings.is_reliable && self.settings.retries.has_dead_letters() {
-            self.settings.retries.max_attempts.get_or_insert(RELIABLE_MAX_ATTEMPTS);
+        if self.settings.retries.has_dead_letters() {
+            self.settings.retries.max_attempts.get_or_insert(DEFAULT_MAX_ATTEMPTS);
         }
         check_stream(&self.name)?;
         check_name("consumer", self.consumer.as_deref().unwrap_or("default"))?;
         let settings = &self.settings;
         settings.start_at.as_ref().map_or(Ok(()), |position| position.check("start_at"))?;
-        settings.initial_position.as_ref().map_or(Ok(()), |position| position.check("initial_position"))?;
+        settings.initial_position.check("initial_position")?;
         settings.stop_at.as_ref().map_or(Ok(()), |position| position.check("stop_at"))?;
         if settings.stop_at == Some(KinesisPosition::horizon()) {
             let problem =
@@ -1091,13 +1094,13 @@ fn check_creatable(setting: &'static str, shards: Option<u32>, stream: &str) -> 
 
 impl From<&str> for KinesisStream {
     fn from(name: &str) -> Self {
-        Self::new(name)
+        Self::reliable(name)
     }
 }
 
 impl From<String> for KinesisStream {
     fn from(name: String) -> Self {
-        Self::new(name)
+        Self::reliable(name)
     }
 }
 
@@ -1114,11 +1117,11 @@ mod tests {
     // L4, S2
     #[test]
     fn a_setting_outside_of_its_limits_is_refused_with_the_limit_and_the_value() {
-        let stream = || KinesisStream::new("s");
+        let stream = || KinesisStream::reliable("s");
         let milli = Duration::from_millis(1);
         let table = vec![
-            (KinesisStream::new(""), "stream name", "1 to 128", "0"),
-            (KinesisStream::new("a b"), "stream name", "letters", "' '"),
+            (KinesisStream::reliable(""), "stream name", "1 to 128", "0"),
+            (KinesisStream::reliable("a b"), "stream name", "letters", "' '"),
             (stream().consumer(""), "consumer", "1 character", "0"),
             (stream().start_at(KinesisPosition::timestamp(1)), "start_at", "December 2013", "1"),
             (stream().initial_position(KinesisPosition::timestamp(0)), "initial_position", "horizon()", "1970-01-01"),
@@ -1131,8 +1134,8 @@ mod tests {
             (stream().stop_at(KinesisPosition::horizon()), "stop_at", "expected a time, a record", "horizon"),
             (stream().stop_at(KinesisPosition::timestamp(1)), "stop_at", "December 2013", "1"),
             (stream().create_if_missing(0), "create_if_missing", "1 shard", "0"),
-            (KinesisStream::new(ARN).create_if_missing(1), "create_if_missing", "the name", "arn:aws:"),
-            (KinesisStream::new("arn:aws:kinesis"), "stream ARN", "stream/<name>; given", "arn:aws:kinesis"),
+            (KinesisStream::reliable(ARN).create_if_missing(1), "create_if_missing", "the name", "arn:aws:"),
+            (KinesisStream::reliable("arn:aws:kinesis"), "stream ARN", "stream/<name>; given", "arn:aws:kinesis"),
             (stream().dead_letter(ARN).dead_letter_if_missing(1), "dead_letter_if_missing", "the name", "arn:aws:"),
             (stream().read_limit(10_001), "read_limit", "10000", "10001"),
             (stream().read_limit(0), "read_limit", "1", "0"),
@@ -1183,7 +1186,7 @@ mod tests {
 
     // L12
     #[test]
-    fn only_a_reliable_stream_with_dead_letters_limits_the_attempts_by_default() {
+    fn only_a_stream_with_dead_letters_limits_the_attempts_by_default() {
         let reliable = || KinesisStream::reliable("s");
         let table = [
             (reliable(), None),
@@ -1191,7 +1194,7 @@ mod tests {
             (reliable().dead_letter_with(async |_| Err("down")), Some(5)),
             (reliable().max_attempts(2).dead_letter("dead"), Some(2)),
             (reliable().dead_letter("dead").max_attempts(u32::MAX), Some(u32::MAX)),
-            (KinesisStream::new("s").dead_letter("dead"), None),
+            (KinesisStream::from("s").dead_letter("dead"), Some(5)),
         ];
         for (stream, expected) in table {
             let (_, settings) = stream.into_validated().unwrap();

@@ -27,7 +27,7 @@ use crate::{
     reading::read_ahead::PageStream,
     state::{
         page::{Page, page_entry::PageEntry},
-        shard::{AfterDiscard, ClockReading, DeliveryDecision, Shard},
+        shard::{AfterDiscard, ClockReading, DeliveryDecision, Shard, UnresolvedCause},
     },
 };
 
@@ -220,7 +220,8 @@ impl Merge {
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys } => {
-                shard.leave_unresolved(record_id, None);
+                let cause = if lacks_keys { UnresolvedCause::NoDeadLetter } else { UnresolvedCause::RefusedAggregate };
+                shard.leave_unresolved(record_id, None, cause);
                 let partition_key = record.partition_key().map(Arc::from);
                 let error = KinesisError::AggregatedRecord {
                     stream: Arc::clone(&shard.context.stream),

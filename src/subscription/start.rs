@@ -133,7 +133,7 @@ async fn plan_start(
         service_now.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
         let stop = StopPoint::from(service_now.resolve(stop_at));
-        stop.check_start(plan.forced.as_ref().or(plan.initial.as_ref()))?;
+        stop.check_start(plan.forced.as_ref().unwrap_or(&plan.initial))?;
         // Only this function sets `stop_point`.
         context.stop_point.get_or_init(|| stop);
     }
@@ -159,7 +159,7 @@ async fn prepare_streams(
     let service_now = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.calibrate(service_now.at_least, Instant::now());
     // Warn of an expired `initial_position` only in a bounded read: a long-running consumer outlives that position.
-    let initial = context.settings.stop_at.as_ref().and(context.settings.initial_position.as_ref());
+    let initial = context.settings.stop_at.as_ref().and(Some(&context.settings.initial_position));
     if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
         && let Some(expired) = service_now.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
     {

@@ -29,7 +29,7 @@ use crate::{
         failures::{nack::Nack, probes::DeliveryFilter},
         lifecycle::{CloseCause, abandoned_deliveries::StreamEnd},
         queues::events::{NackedRecord, Redelivery, SubscriptionEvent},
-        shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnsettledSummary},
+        shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnresolvedCause, UnsettledSummary},
         watchdog::subscription_watch::IntendedWaits,
     },
     status::stats::SubscriptionStats,
@@ -53,9 +53,9 @@ use crate::{
 ///
 /// - **Each item** is a [`Delivery`] or an error. Deliveries keep the order of their shard. Shards take turns: the
 ///   records of one read are yielded consecutively, for at most 100 ms if another shard has records ready.
-/// - **An error does not end the stream.** [`KinesisError::class`] indicates whether the library already handles the
-///   error. A [`reliable`](crate::KinesisStream::reliable) or [`tolerant`](Self::tolerant) subscription hides the
-///   errors that the library handles.
+/// - **An error does not end the stream.** [`KinesisError::class`] says what it means for your program. Errors that
+///   the library handles itself are logged and counted, but not yielded. To see them, use
+///   [`tolerant_with`](Self::tolerant_with) or [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
 /// - **The stream ends** once the subscription is closed, once the broker is shut down, after an error of class
 ///   [`Fatal`](crate::ErrorClass::Fatal), or once all records are read if
 ///   [`stop_at_tip`](crate::KinesisStream::stop_at_tip) is set. A subscription that currently holds no shard is
@@ -89,10 +89,8 @@ pub struct Subscription {
     /// Whether the last record was a redelivery. If so, a new record goes next if one is ready, so that records that
     /// keep failing do not starve the others.
     has_redelivered: bool,
-    /// The class of the last item, if it was an error. After a non-fatal error, the stream returns `Pending` once, so
-    /// that a combinator that reads ahead, such as `buffer_unordered`, returns this error before it takes the next
-    /// error. The next error may carry a settled record, which a pipeline that ends at the first error would lose.
-    last_error: Option<ErrorClass>,
+    /// Whether a fatal error was yielded, so that only the end can follow.
+    has_failed: bool,
     /// The `Loss` errors that a bounded read yields after all its records, at most one per shard (H7).
     final_losses: BTreeMap<ShardId, KinesisError>,
     coop: CoopYield,
@@ -123,7 +121,7 @@ impl Subscription {
             check_events_at: None,
             timer: Timer::default(),
             has_redelivered: false,
-            last_error: None,
+            has_failed: false,
             final_losses: BTreeMap::new(),
             coop: CoopYield::default(),
             delivered_at: None,
@@ -207,10 +205,6 @@ impl Subscription {
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
             return Poll::Pending;
         }
-        if self.last_error.take_if(|class| *class != ErrorClass::Fatal).is_some() {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
         loop {
             let reading = self.read_clock();
             let now = reading.time();
@@ -238,7 +232,7 @@ impl Subscription {
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
                     self.on_yield(&record, filter);
-                    self.delivered_at = Some(now).filter(|_| self.merge.has_page() && self.last_error.is_none());
+                    self.delivered_at = Some(now).filter(|_| self.merge.has_page() && matches!(record, Poll::Ready(Some(Ok(_)))));
                     return record;
                 }
                 continue;
@@ -334,7 +328,7 @@ impl Subscription {
             Poll::Ready(None) => {
                 self.end = Some(StreamEnd::now(self.context.lifecycle.has_reached_stop()));
             }
-            Poll::Ready(Some(Err(error))) => self.last_error = Some(error.class()),
+            Poll::Ready(Some(Err(error))) => self.has_failed |= error.class() == ErrorClass::Fatal,
             // Records that an earlier owner left unsettled are likely to fail again, so their first delivery does not
             // count: the probe continues to the first record after them.
             Poll::Ready(Some(Ok(delivery)))
@@ -441,7 +435,7 @@ impl Subscription {
         } = exhausted;
         let record = Arc::new(record.into_record(Arc::clone(&self.context.stream), id));
         let (reason, source) = (reason.to_string().into(), dead_letter_error.map(|failure| *failure));
-        shard.leave_unresolved(record_id, settlement);
+        shard.leave_unresolved(record_id, settlement, UnresolvedCause::NoDeadLetter);
         let error = KinesisError::AttemptsSpent { record, attempts, rejected, reason, source };
         self.context.count_error(&error);
         error
@@ -452,13 +446,13 @@ impl Stream for Subscription {
     type Item = Item;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        let is_tolerant = self.context.settings.is_reliable;
-        self.get_mut().poll_item(cx, |error| is_tolerant && error.is_handled())
+        let yields_handled = self.context.settings.yields_handled_errors;
+        self.get_mut().poll_item(cx, |error| !yields_handled && error.is_handled())
     }
 
     /// The upper bound is zero once the stream has ended or has yielded a fatal error.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, (self.end.is_some() || self.last_error == Some(ErrorClass::Fatal)).then_some(0))
+        (0, (self.end.is_some() || self.has_failed).then_some(0))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A subscription that hides the errors the library handles.
+//! A subscription that passes the errors that the library handles to a function.
 
 use std::{
     fmt,
@@ -15,34 +15,24 @@ use crate::{
     status::stats::SubscriptionStats,
 };
 
-/// A subscription without the errors that the library handles: see [`Subscription::tolerant`].
+/// A subscription that passes the errors that the library handles to a function: see [`Subscription::tolerant_with`].
 ///
 /// This stream yields the same deliveries as the [`Subscription`], and ends when the subscription ends. The remaining
 /// errors have the classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
 /// [`Fatal`](crate::ErrorClass::Fatal).
 #[must_use = "streams do nothing unless polled"]
-pub struct Tolerant<F = fn(&KinesisError)> {
+pub struct Tolerant<F> {
     subscription: Subscription,
     on_hidden: F,
 }
 
 impl Subscription {
-    /// Hides the errors that the library handles ([`Transient`](crate::ErrorClass::Transient) and
-    /// [`Loss`](crate::ErrorClass::Loss)), so that a `try_` pipeline ends only on errors that need your attention. The
-    /// library logs each hidden error when it occurs, and counts it in
-    /// [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
+    /// Calls `hidden` with each error that the library handles ([`Transient`](crate::ErrorClass::Transient) and
+    /// [`Loss`](crate::ErrorClass::Loss)), for example to count errors, raise an alert or record a loss.
     ///
-    /// A [`reliable`](crate::KinesisStream::reliable) subscription already hides these errors, so this call has no
-    /// effect on it.
-    pub fn tolerant(self) -> Tolerant {
-        self.tolerant_with(|_| ())
-    }
-
-    /// Like [`tolerant`](Self::tolerant), but calls `hidden` with each hidden error, for example to count errors, raise
-    /// an alert or record a loss.
-    ///
-    /// `hidden` is called while the stream is polled, so it must not block. It also receives the errors that a
-    /// [`reliable`](crate::KinesisStream::reliable) subscription hides.
+    /// The stream yields none of these errors, even with
+    /// [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors). `hidden` is called while the stream is
+    /// polled, so it must not block.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;
@@ -67,8 +57,7 @@ impl<F> Tolerant<F> {
         &self.subscription
     }
 
-    /// Returns the underlying subscription, which yields all its errors again unless it is
-    /// [`reliable`](crate::KinesisStream::reliable).
+    /// Returns the underlying subscription.
     pub fn into_inner(self) -> Subscription {
         self.subscription
     }

@@ -29,7 +29,7 @@ pub struct TestSubscription {
 
 impl TestSubscription {
     pub(super) fn new(items: Vec<TestItem>) -> Self {
-        Self { items, stream: KinesisStream::new("test") }
+        Self { items, stream: KinesisStream::reliable("test") }
     }
 
     /// Sets the stream's name and settings, such as retries, dead letters and the effect of a drop. Pass the value that
@@ -39,8 +39,8 @@ impl TestSubscription {
     /// after the last. It always polls, even if the stream has [`fan_out`](KinesisStream::fan_out). Dead-letter streams
     /// need not exist: [`Verdicts::dead_letters`] returns the dead letters that were written.
     ///
-    /// Because the subscription ends, it counts as a bounded read. With [`reliable`](KinesisStream::reliable), an
-    /// outage that you do not report with `unavailable` therefore starts to use attempts after 2 min.
+    /// Because the subscription ends, it counts as a bounded read. An outage that you do not report with
+    /// `unavailable` therefore starts to use attempts after 2 min.
     pub fn stream(self, stream: impl Into<KinesisStream>) -> Self {
         Self { stream: stream.into(), ..self }
     }
@@ -52,7 +52,7 @@ impl TestSubscription {
             |error: KinesisError| -> ! { panic!("the test subscription does not start: {}", ErrorChain(&error)) };
         let (name, mut settings) = self.stream.into_validated().unwrap_or_else(|error| fail(error));
         (settings.start_at, settings.resume_from) = (None, None);
-        settings.initial_position = Some(KinesisPosition::horizon());
+        settings.initial_position = KinesisPosition::horizon();
         settings.stop_at = Some(KinesisPosition::latest());
         settings.fan_out = None;
         settings.is_scripted = true;
@@ -91,7 +91,8 @@ impl fmt::Debug for TestSubscription {
 }
 
 /// Creates an error of the given class, as a subscription would yield it. Use it to test how your pipeline handles
-/// errors.
+/// errors. As in production, the classes `Transient` and `Loss` reach the pipeline only with
+/// [`yield_handled_errors`](KinesisStream::yield_handled_errors), or through `tolerant_with`.
 ///
 /// ```
 /// use kinesis_stream::{ErrorClass, prelude::*, testing};
@@ -101,8 +102,8 @@ impl fmt::Debug for TestSubscription {
 /// let failed = testing::error(ErrorClass::Transient);
 /// let (orders, _) = testing::subscription([Ok("one book"), Err(failed), Ok("another book")]).await;
 ///
-/// // `tolerant` hides the error, because the library handles it.
-/// let orders = orders.tolerant().map_ok(|order| {
+/// // The subscription hides the error, because the library handles it.
+/// let orders = orders.map_ok(|order| {
 ///     let payload = order.payload().clone();
 ///     order.ack();
 ///     payload

@@ -18,7 +18,7 @@ use crate::types::record::Record;
 ///
 /// /// Republishes the records that timed out to their original streams.
 /// async fn redrive(letters: Subscription, publisher: Publisher) -> Result<(), KinesisError> {
-///     let mut letters = letters.tolerant();
+///     let mut letters = letters;
 ///     while let Some(delivery) = letters.try_next().await? {
 ///         match DeadLetter::try_from(&delivery) {
 ///             Ok(letter) if letter.reason().contains("timed out") => {

@@ -176,8 +176,7 @@ impl<T> Record<T> {
         &self.sequence_number
     }
 
-    /// Returns the record's zero-based index in its aggregated record, or `None` for a plain record. See
-    /// [`KinesisStream::deaggregate`](crate::KinesisStream::deaggregate).
+    /// Returns the record's zero-based index in its aggregated record, or `None` for a plain record.
     pub fn sub_sequence_number(&self) -> Option<u64> {
         Some(self.aggregated.as_ref()?.sub_sequence_number)
     }

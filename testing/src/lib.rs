@@ -22,8 +22,8 @@
 //! let throttled = kinesis.faults().on(Op::GetRecords).first(1).fail(AwsError::THROTTLED);
 //!
 //! let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await?;
-//! let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).stop_at_tip();
-//! let orders = broker.subscribe(orders).await?.tolerant().map_ok(|delivery| {
+//! let orders = KinesisStream::reliable("orders").stop_at_tip();
+//! let orders = broker.subscribe(orders).await?.map_ok(|delivery| {
 //!     let order = delivery.payload().clone();
 //!     delivery.ack();
 //!     order

@@ -185,7 +185,7 @@ fn a_schema_that_cannot_be_written_is_refused_at_once() {
 async fn an_item_that_does_not_fit_is_one_dead_letter() {
     let bucket = Arc::new(InMemory::new());
     let archive = Archive::new(Arc::clone(&bucket) as _, "");
-    let stream = archive.resume(KinesisStream::new("orders").dead_letter("bad-orders"));
+    let stream = archive.resume(KinesisStream::reliable("orders").dead_letter("bad-orders"));
     let (records, verdicts) =
         testing::subscription([r#"{"id":1}"#, r#"{"id":"2"}"#, r#"{"id":3}"#]).stream(stream).await;
     let empty = Parquet::new("message order { required int32 id; }").unwrap();

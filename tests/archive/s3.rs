@@ -26,7 +26,7 @@ async fn numbers(kinesis: &Emulator) -> KinesisStream {
     let name = unique("numbers");
     kinesis.create_stream(&name, 1).await;
     kinesis.put_all(&name, (0..30).map(|n| ("key".to_owned(), n.to_string()))).await;
-    KinesisStream::new(name).initial_position(KinesisPosition::horizon()).stop_at_tip()
+    KinesisStream::reliable(name).stop_at_tip()
 }
 
 async fn broker(kinesis: &Emulator) -> ConnectedKinesisBroker {
@@ -36,7 +36,7 @@ async fn broker(kinesis: &Emulator) -> ConnectedKinesisBroker {
 async fn write(archive: &Archive, records: Subscription) -> Result<(), KinesisError> {
     let files = Files::new(JsonLines::plain).no_time_folders();
     let files = files.partition_by("city", |n: &Delivery<usize>| ["", "München", "a/b"][n.payload() % 3].into());
-    timeout(PATIENCE, archive.write(records.tolerant().decode_each(payload::json), files)).await.unwrap()
+    timeout(PATIENCE, archive.write(records.decode_each(payload::json), files)).await.unwrap()
 }
 
 fn assert_holds_all(server: &S3Server) {
@@ -107,7 +107,7 @@ async fn a_refusal_that_needs_a_person_becomes_lasting_with_its_cause() {
         let stream = archive_at(&server).await.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
         let records = broker(&kinesis).await.subscribe(stream).await.unwrap();
         let stats = records.stats_handle();
-        let mut records = records.tolerant();
+        let mut records = records;
         let error = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap_err();
         assert!(matches!(error, KinesisError::Lasting { .. }), "{error:?}");
         assert!(chain(&error).contains(says) && chain(&error).contains(code), "{}", chain(&error));

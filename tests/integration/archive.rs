@@ -101,7 +101,7 @@ fn numbers(file: &Bytes) -> Vec<u64> {
 }
 
 fn spawn(records: Subscription, archive: Archive, files: Files<u64, JsonLines>) -> Running {
-    tokio::spawn(async move { archive.write(records.tolerant().split_each(payload::json_lines), files).await })
+    tokio::spawn(async move { archive.write(records.split_each(payload::json_lines), files).await })
 }
 
 async fn finish(running: Running) {

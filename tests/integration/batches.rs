@@ -40,7 +40,7 @@ async fn a_restart_reads_exactly_the_records_of_uncommitted_batches() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "batches", 2, 200).await;
     let store = MemoryLeaseStore::new();
-    let mut batches = reading(&harness, &store, quick(stream)).await.tolerant().batches(16).unwrap();
+    let mut batches = reading(&harness, &store, quick(stream)).await.batches(16).unwrap();
     let mut said = Vec::new();
     while said.len() < 100 {
         let batch = next(&mut batches).await;
@@ -86,7 +86,7 @@ async fn a_pipeline_of_batches_by_shard_closes_cleanly_with_every_checkpoint_at_
     let harness = Harness::from_env();
     let stream = &stream(&harness, "by-shard", 4, 400).await;
     let store = MemoryLeaseStore::new();
-    let batches = reading(&harness, &store, quick(stream)).await.tolerant().batches_by_shard(25).unwrap();
+    let batches = reading(&harness, &store, quick(stream)).await.batches_by_shard(25).unwrap();
     let closer = batches.get_ref().closer();
     let seen = Mutex::new((Vec::new(), BTreeMap::new()));
     let pipeline = batches.try_for_each_concurrent(4, async |batch| {
@@ -157,7 +157,7 @@ async fn a_poison_record_of_a_batch_becomes_a_dead_letter_and_every_other_record
     let subscription = reading(&kinesis, &store, deadly.dead_letter_if_missing(1)).await;
     let (closer, stats) = (subscription.closer(), subscription.stats_handle());
     let done = Mutex::new(Vec::new());
-    let work = subscription.tolerant().batches(16).unwrap().process(2, async |batch| {
+    let work = subscription.batches(16).unwrap().process(2, async |batch| {
         let numbers: Vec<u32> = batch.iter().map(|delivery| text(delivery).parse().unwrap()).collect();
         if numbers.contains(&13) {
             return Err("13 is poison");

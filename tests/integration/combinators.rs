@@ -38,7 +38,7 @@ fn said(records: std::ops::Range<usize>) -> Vec<String> {
 }
 
 async fn tolerant(harness: &Harness, store: &MemoryLeaseStore) -> Tolerant {
-    reading(harness, store, quick(STREAM)).await.tolerant()
+    reading(harness, store, quick(STREAM)).await
 }
 
 /// The checkpoint of the one shard.
@@ -211,7 +211,7 @@ async fn select_merges_a_ticker_and_the_records_keep_their_order() {
     let (kinesis, store, after) = holding(10).await;
     let quakes = reading(&kinesis, &store, quick(STREAM)).await;
     let closer = quakes.closer();
-    let records = quakes.tolerant().map_ok(Event::Record).chain(stream::iter([Ok(Event::End)]));
+    let records = quakes.map_ok(Event::Record).chain(stream::iter([Ok(Event::End)]));
     let ticks = stream::unfold(tokio::time::interval(Duration::from_millis(10)), async |mut ticker| {
         ticker.tick().await;
         Some((Ok::<_, KinesisError>(Event::Tick), ticker))
@@ -349,7 +349,7 @@ async fn buffer_by_key_keeps_the_order_of_each_key_even_with_redeliveries() {
     let quakes = reading(&kinesis, &store, quick(STREAM)).await;
     let closer = quakes.closer();
     let by_key = RefCell::new(BTreeMap::<String, Vec<usize>>::new());
-    let mut work = quakes.tolerant().buffer_by_key(4, async |delivery| {
+    let mut work = quakes.buffer_by_key(4, async |delivery| {
         let number: usize = text(&delivery).parse().unwrap();
         tokio::task::yield_now().await;
         // One record of every key fails at first, at a different position for each key.

@@ -29,8 +29,7 @@ async fn fill(kinesis: &Emulator, shard: &str, n: usize) {
 }
 
 fn quick() -> KinesisStream {
-    KinesisStream::new(STREAM)
-        .initial_position(KinesisPosition::horizon())
+    KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
         .checkpoint_interval(Duration::from_millis(50))

@@ -137,7 +137,7 @@ async fn forward_passes_a_record_that_is_too_large_for_its_target_to_the_dead_le
     let stream = quick(STREAM).stop_at_tip().dead_letter_with(move |letter| ready(table.send(letter)));
     for _ in 0..2 {
         let broker = instance(&kinesis, &store).await;
-        let copies = broker.subscribe(stream.clone()).await.unwrap().tolerant().map_ok(|delivery| {
+        let copies = broker.subscribe(stream.clone()).await.unwrap().map_ok(|delivery| {
             let times = if delivery.payload() == "large" { 1 << 18 } else { 1 };
             (Outgoing::new("key", delivery.payload().repeat(times)), Acker::from(delivery))
         });

@@ -345,8 +345,7 @@ async fn stored_rows_survive_a_kill_in_the_middle_of_a_write() {
 
 /// The lease keeps its default times: `renew_interval` also limits each write, and a busy disk may sync for seconds.
 fn quick() -> KinesisStream {
-    KinesisStream::new(STREAM)
-        .initial_position(KinesisPosition::horizon())
+    KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
         .checkpoint_interval(Duration::from_millis(50))
@@ -462,7 +461,7 @@ async fn a_lost_answer_of_any_write_neither_loses_nor_repeats_a_record() {
         let store = LostAnswer::new(Arc::new(EmbeddedLeaseStore::open(folder.file()).unwrap()), lost);
         let broker_of = |store| broker(&kinesis, store).connect();
         let first = broker_of(Arc::new(store) as Arc<dyn LeaseStore>).await.unwrap();
-        let mut tolerant = first.subscribe(quick()).await.unwrap().tolerant();
+        let mut tolerant = first.subscribe(quick()).await.unwrap();
         for i in 0..3 {
             let delivery = timeout(PATIENCE, tolerant.next()).await.unwrap().unwrap().unwrap();
             assert_eq!(text(&delivery), i.to_string(), "with the answer of write {lost} lost");

@@ -78,7 +78,7 @@ async fn another_program_with_the_same_consumer_is_told_and_costs_no_record() {
     let kinesis = emulator(Duration::ZERO, Duration::from_mins(5)).await;
     let mut first = reading(&kinesis, &MemoryLeaseStore::new(), pushed("s")).await;
     let second = reading(&kinesis, &MemoryLeaseStore::new(), pushed("s")).await;
-    let second = tokio::spawn(second.tolerant().for_each(async |delivery| delivery.unwrap().ack()));
+    let second = tokio::spawn(second.for_each(async |delivery| delivery.unwrap().ack()));
     let (mut taken, mut told) = (Vec::new(), None);
     for i in 0.. {
         kinesis.put("s", "key", i.to_string()).await;

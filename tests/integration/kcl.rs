@@ -224,7 +224,7 @@ async fn both_at_once(kcl: Kcl) {
     let subscription = site.subscribe(|stream| stream.initial_position(KinesisPosition::horizon())).await;
     let (closer, ours) = (subscription.closer(), Arc::new(Mutex::new(BTreeSet::new())));
     let handled = Arc::clone(&ours);
-    let reading = tokio::spawn(subscription.tolerant().try_for_each(move |delivery| {
+    let reading = tokio::spawn(subscription.try_for_each(move |delivery| {
         handled.lock().unwrap().insert(text(&delivery));
         delivery.ack();
         ready(Ok(()))

@@ -257,7 +257,6 @@ async fn a_pipeline_from_stream_to_stream_restarts_after_a_sink_failure_without_
         let subscription = broker.subscribe(quick(STREAM)).await.unwrap();
         let closer = subscription.closer();
         let pipeline = subscription
-            .tolerant()
             .map_ok(|delivery| {
                 let record = Outgoing::new(delivery.partition_key().unwrap(), delivery.payload().clone());
                 (record, Acker::from(delivery))

@@ -82,11 +82,11 @@ const MANY_AT_ONCE: &[(&str, Recipe)] = &[
                     Ok(())
                 }
             };
-            quakes.tolerant().err_into::<Failure>().try_for_each_concurrent(64, store_one).await
+            quakes.err_into::<Failure>().try_for_each_concurrent(64, store_one).await
         })
     }),
     ("try_for_each_concurrent that owns its state", |quakes, _, database| {
-        tokio::spawn(quakes.tolerant().err_into().try_for_each_concurrent(64, move |quake| {
+        tokio::spawn(quakes.err_into().try_for_each_concurrent(64, move |quake| {
             let database = Arc::clone(&database);
             async move {
                 database.insert(quake.payload()).await?;
@@ -122,13 +122,12 @@ const MANY_AT_ONCE: &[(&str, Recipe)] = &[
                 quake.ack();
                 Ok(())
             };
-            quakes.tolerant().err_into::<Failure>().try_filter_map(some).try_for_each_concurrent(64, store).await
+            quakes.err_into::<Failure>().try_filter_map(some).try_for_each_concurrent(64, store).await
         })
     }),
     ("try_buffer_unordered and try_fold", |quakes, _, database| {
         tokio::spawn(async move {
             let count = quakes
-                .tolerant()
                 .err_into::<Failure>()
                 .map_ok(async |delivery| {
                     database.insert(delivery.payload()).await?;
@@ -144,7 +143,6 @@ const MANY_AT_ONCE: &[(&str, Recipe)] = &[
     ("buffered, and a loop over the results", |quakes, _, database| {
         tokio::spawn(async move {
             let located = quakes
-                .tolerant()
                 .map(async |item| {
                     let delivery = item?;
                     database.insert(delivery.payload()).await?;
@@ -165,7 +163,7 @@ const LOOPS: &[(&str, Recipe)] = &[
     ("a loop with state that it changes", |quakes, _, database| {
         tokio::spawn(async move {
             let mut seen = 0;
-            let mut quakes = quakes.tolerant();
+            let mut quakes = quakes;
             while let Some(quake) = quakes.try_next().await? {
                 database.insert(quake.payload()).await?;
                 seen += 1;
@@ -177,7 +175,7 @@ const LOOPS: &[(&str, Recipe)] = &[
     }),
     ("a loop over a pinned pipeline", |quakes, _, database| {
         tokio::spawn(async move {
-            let decoded = quakes.tolerant().try_filter_map(async |quake| {
+            let decoded = quakes.try_filter_map(async |quake| {
                 let text = quake.try_map(|bytes| String::from_utf8(bytes.to_vec()));
                 Ok(text.map_err(TryMapError::reject).ok())
             });
@@ -211,7 +209,7 @@ const LOOPS: &[(&str, Recipe)] = &[
             End,
         }
         tokio::spawn(async move {
-            let records = quakes.tolerant().map_ok(Event::Quake).chain(stream::iter([Ok(Event::End)]));
+            let records = quakes.map_ok(Event::Quake).chain(stream::iter([Ok(Event::End)]));
             let ticks = stream::unfold(interval(Duration::from_secs(10)), async |mut ticker| {
                 ticker.tick().await;
                 Some((Ok(Event::Tick), ticker))
@@ -254,7 +252,7 @@ const LOOPS: &[(&str, Recipe)] = &[
                 }
                 Ok(())
             };
-            quakes.tolerant().err_into::<Failure>().try_for_each_concurrent(8, work).await
+            quakes.err_into::<Failure>().try_for_each_concurrent(8, work).await
         })
     }),
     ("a pipeline that a signal ends", |quakes, _, database| {
@@ -269,7 +267,7 @@ const LOOPS: &[(&str, Recipe)] = &[
                 }
                 Ok(())
             };
-            let quakes = quakes.close_on(stopped.map(drop)).tolerant().err_into::<Failure>();
+            let quakes = quakes.close_on(stopped.map(drop)).err_into::<Failure>();
             quakes.try_for_each_concurrent(8, store_one).await
         })
     }),
@@ -283,7 +281,7 @@ const LOOPS: &[(&str, Recipe)] = &[
                     Err(malformed) => Ok(malformed.delivery.commit().await.map(drop)?),
                 }
             };
-            quakes.tolerant().err_into::<Failure>().try_for_each_concurrent(8, store_one).await
+            quakes.err_into::<Failure>().try_for_each_concurrent(8, store_one).await
         })
     }),
     ("a closure that sees the hidden errors", |quakes, _, database| {
@@ -306,7 +304,7 @@ const LOOPS: &[(&str, Recipe)] = &[
 const BATCHES: &[(&str, Recipe)] = &[
     ("a loop over batches", |quakes, _, database| {
         tokio::spawn(async move {
-            let mut batches = quakes.tolerant().batches(500)?;
+            let mut batches = quakes.batches(500)?;
             while let Some(batch) = batches.try_next().await? {
                 match database.insert_all(batch.deliveries()).await {
                     Ok(()) => drop(batch.commit().await?),
@@ -323,12 +321,12 @@ const BATCHES: &[(&str, Recipe)] = &[
                 batch.commit_except(|_, delivery| delivery.payload().is_empty()).await?;
                 Ok(())
             };
-            quakes.tolerant().batches_by_shard(3)?.err_into::<Failure>().try_for_each_concurrent(4, store).await
+            quakes.batches_by_shard(3)?.err_into::<Failure>().try_for_each_concurrent(4, store).await
         })
     }),
     ("batches with a handler", |quakes, _, database| {
         tokio::spawn(async move {
-            let batches = quakes.tolerant().batches(3)?;
+            let batches = quakes.batches(3)?;
             Ok(batches.process(8, async |batch| database.insert_all(batch.deliveries()).await).await?)
         })
     }),
@@ -343,13 +341,13 @@ const BATCHES: &[(&str, Recipe)] = &[
                 }
                 Ok::<_, io::Error>(failures)
             };
-            Ok(quakes.tolerant().batches(3)?.process(8, handler).in_order().await?)
+            Ok(quakes.batches(3)?.process(8, handler).in_order().await?)
         })
     }),
     ("batches behind an async closure, with a handler that owns its state", |quakes, _, database| {
         tokio::spawn(async move {
             let other = Arc::clone(&database);
-            let decoded = quakes.tolerant().err_into::<Failure>().and_then(async |quake| {
+            let decoded = quakes.err_into::<Failure>().and_then(async |quake| {
                 other.insert(quake.payload()).await?;
                 Ok(text(quake))
             });
@@ -371,13 +369,12 @@ const BATCHES: &[(&str, Recipe)] = &[
                 database.insert_all(texts.deliveries()).await?;
                 Ok(texts.commit().await.map(drop)?)
             };
-            quakes.tolerant().batches(500)?.err_into::<Failure>().try_for_each(store).await
+            quakes.batches(500)?.err_into::<Failure>().try_for_each(store).await
         })
     }),
     ("chunks behind an async closure", |quakes, _, database| {
         tokio::spawn(async move {
             quakes
-                .tolerant()
                 .err_into::<Failure>()
                 .and_then(async |quake| {
                     database.insert(quake.payload()).await?;
@@ -395,7 +392,6 @@ const BATCHES: &[(&str, Recipe)] = &[
     ("chunks of what was made of deliveries", |quakes, _, database| {
         tokio::spawn(async move {
             quakes
-                .tolerant()
                 .err_into::<Failure>()
                 .map_ok(async |quake| {
                     database.insert(quake.payload()).await?;
@@ -414,7 +410,6 @@ const BATCHES: &[(&str, Recipe)] = &[
     ("chunks behind buffer_by_key", |quakes, _, database| {
         tokio::spawn(async move {
             quakes
-                .tolerant()
                 .err_into::<Failure>()
                 .buffer_by_key(8, async |quake| {
                     database.insert(quake.payload()).await?;
@@ -430,7 +425,7 @@ const BATCHES: &[(&str, Recipe)] = &[
     }),
     ("chunks without a timer", |quakes, _, database| {
         tokio::spawn(async move {
-            let mut chunks = quakes.tolerant().ready_chunks(500);
+            let mut chunks = quakes.ready_chunks(500);
             while let Some(chunk) = chunks.next().await {
                 let chunk: Vec<Delivery> = chunk.into_iter().collect::<Result<_, _>>()?;
                 database.insert_all(&chunk).await?;
@@ -444,7 +439,7 @@ const BATCHES: &[(&str, Recipe)] = &[
 const ORDER_AND_SINKS: &[(&str, Recipe)] = &[
     ("work in the order of each key", |quakes, _, database| {
         tokio::spawn(async move {
-            let results = quakes.tolerant().buffer_by_key(32, async |quake| {
+            let results = quakes.buffer_by_key(32, async |quake| {
                 match database.insert(quake.payload()).await {
                     Ok(()) => quake.ack(),
                     Err(error) => quake.nack_because(error),
@@ -456,7 +451,7 @@ const ORDER_AND_SINKS: &[(&str, Recipe)] = &[
     }),
     ("work in the order of each shard", |quakes, _, database| {
         tokio::spawn(async move {
-            let results = quakes.tolerant().err_into::<Failure>().buffer_by_shard(8, async |quake| {
+            let results = quakes.err_into::<Failure>().buffer_by_shard(8, async |quake| {
                 database.insert(quake.payload()).await?;
                 Ok(quake.commit().await?)
             });
@@ -465,7 +460,7 @@ const ORDER_AND_SINKS: &[(&str, Recipe)] = &[
     }),
     ("one record at a time into another stream", |quakes, publisher, database| {
         tokio::spawn(async move {
-            let results = quakes.tolerant().err_into::<Failure>().buffer_by_key(32, async |quake| {
+            let results = quakes.err_into::<Failure>().buffer_by_key(32, async |quake| {
                 let copy = Outgoing::new(quake.partition_key().unwrap_or("none"), quake.payload().clone());
                 publisher.publish(COPY, copy).await?;
                 database.insert(quake.payload()).await?;
@@ -478,7 +473,6 @@ const ORDER_AND_SINKS: &[(&str, Recipe)] = &[
         tokio::spawn(async move {
             let copies = publisher.sink(COPY)?;
             quakes
-                .tolerant()
                 .err_into::<Failure>()
                 .try_filter_map(async |quake| {
                     database.insert(quake.payload()).await?;
@@ -498,7 +492,7 @@ const ORDER_AND_SINKS: &[(&str, Recipe)] = &[
                 delivery.commit().await?;
                 Ok::<_, Failure>(())
             });
-            quakes.tolerant().err_into().forward(table).await
+            quakes.err_into().forward(table).await
         })
     }),
 ];
@@ -514,8 +508,7 @@ async fn run(name: &str, recipe: Recipe) {
     let (store, database) = (MemoryLeaseStore::new(), Arc::new(Database::default()));
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(store.clone());
     let broker = broker.connect().await.unwrap();
-    let quick = KinesisStream::new(STREAM)
-        .initial_position(KinesisPosition::horizon())
+    let quick = KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
         .checkpoint_interval(Duration::from_millis(50));
@@ -568,7 +561,6 @@ async fn ordered_work_and_sinks_in_a_task_of_their_own() {
 async fn parts_groups_keys_and_folds_compose_after_map_in_a_task_on_a_test_subscription() {
     let (records, verdicts) = testing::subscription(["a b", "", "# c", "a d"]).await;
     let words = records
-        .tolerant()
         .map_ok(|record| record.map(|text| String::from_utf8_lossy(&text).into_owned()))
         .split_each(|text| Ok::<_, Infallible>(text.split_whitespace().map(String::from).collect::<Vec<_>>()))
         .filter_acking(|word| word.payload() != "#");

@@ -185,7 +185,7 @@ async fn the_error_for_a_missing_stream_names_it() {
 async fn a_denied_create_stream_is_reported_as_a_denial_of_that_call() {
     let kinesis = kinesis().await;
     kinesis.faults().on(Op::CreateStream).fail(AwsError::ACCESS_DENIED);
-    let error = refusal(&connected(&kinesis).await, KinesisStream::new("nowhere").create_if_missing(1)).await;
+    let error = refusal(&connected(&kinesis).await, KinesisStream::reliable("nowhere").create_if_missing(1)).await;
     is_fit(&error);
     assert!(matches!(error, KinesisError::Denied { action: Action::CreateStream, .. }), "{error}");
 }
@@ -210,11 +210,11 @@ async fn a_descriptor_out_of_range_is_rejected_before_any_call() {
     let kinesis = kinesis().await;
     let broker = connected(&kinesis).await;
     kinesis.faults().clear();
-    let stream = || KinesisStream::new(STREAM);
+    let stream = || KinesisStream::reliable(STREAM);
     let table = [
-        (KinesisStream::new(""), "stream name"),
-        (KinesisStream::new("no spaces"), "stream name"),
-        (KinesisStream::new("x".repeat(129)), "stream name"),
+        (KinesisStream::reliable(""), "stream name"),
+        (KinesisStream::reliable("no spaces"), "stream name"),
+        (KinesisStream::reliable("x".repeat(129)), "stream name"),
         (stream().create_if_missing(0), "create_if_missing"),
         (stream().read_limit(10_001), "read_limit"),
         (stream().max_in_flight(0), "max_in_flight"),
@@ -233,7 +233,7 @@ async fn a_timestamp_in_the_future_of_the_service_is_rejected_before_any_shard_i
     let kinesis = kinesis().await;
     let broker = connected(&kinesis).await;
     kinesis.faults().clear();
-    let stream = || KinesisStream::new(STREAM);
+    let stream = || KinesisStream::reliable(STREAM);
     let table = [
         (stream().start_at(KinesisPosition::timestamp(i64::MAX)), "start_at"),
         (stream().initial_position(KinesisPosition::timestamp(32_503_680_000_000)), "initial_position"),

@@ -95,7 +95,7 @@ async fn delivered(release: &str, file: &str) -> Vec<Record> {
     for (key, data) in stored(release, file) {
         kinesis.put(STREAM, &key, data).await;
     }
-    let all = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).deaggregate().stop_at_tip();
+    let all = KinesisStream::reliable(STREAM).stop_at_tip();
     let records = broker.subscribe(all).await.expect("the stream exists").map_ok(|delivery| {
         let (record, acker) = delivery.into_parts();
         acker.ack();
@@ -349,7 +349,7 @@ async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
     let bucket = bucket_with(&old).await;
 
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
-    let all = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let all = KinesisStream::reliable(STREAM).stop_at_tip();
     let texts = broker.subscribe(archive.resume(all)).await.unwrap().split_each(payload::json_lines::<String>);
     timeout(PATIENCE, archive.write(texts, Files::new(JsonLines::plain))).await.unwrap().unwrap();
 
@@ -382,7 +382,7 @@ async fn an_instance_of_170130a_is_asked_for_half_of_its_shards() {
     let (server, old) = table(held.collect()).await;
     let (_kinesis, broker) = start(4, DynamoDbLeaseStore::from_client(TABLE, server.client()).unwrap()).await;
     // No lease expires during the test.
-    let stream = KinesisStream::new(STREAM).renew_interval(Duration::from_millis(500)).lease_ttl(PATIENCE * 4);
+    let stream = KinesisStream::reliable(STREAM).renew_interval(Duration::from_millis(500)).lease_ttl(PATIENCE * 4);
     let subscription = broker.subscribe(stream).await.unwrap();
     let of = async |owner| rows(&old).await.into_iter().filter(move |row| row.owner.as_deref() == Some(owner));
     // As that release does: renews its leases, and releases those that are asked for.

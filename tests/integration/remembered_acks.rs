@@ -18,7 +18,7 @@ pub(crate) async fn survive_a_restart(store: &(impl LeaseStore + Clone), inspect
     let kinesis = Emulator::start();
     kinesis.create_stream(STREAM, 1).await;
     kinesis.put_all(STREAM, (0..4_000).map(|index| ("key", index.to_string()))).await;
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).remember_acks();
+    let stream = KinesisStream::reliable(STREAM).remember_acks();
     let index = |delivery: &Delivery| text(delivery).parse::<usize>().expect("a number");
 
     let mut first = reading(&kinesis, store, stream.clone()).await;

@@ -129,8 +129,7 @@ impl Checker {
 
 /// Short intervals: a local server has no limits, and the leases of a dead consumer must expire soon.
 fn descriptor() -> KinesisStream {
-    KinesisStream::new(STREAM)
-        .initial_position(KinesisPosition::horizon())
+    KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
         .checkpoint_interval(Duration::from_millis(50))

@@ -20,7 +20,7 @@ const GIVEN_BACK: Verdict = Verdict::Nacked { reason: None, after: None };
 
 #[tokio::test(start_paused = true)]
 async fn a_descriptor_with_enhanced_fan_out_needs_no_consumer() {
-    let stream = KinesisStream::new("orders").fan_out(FanOut::registered("reports"));
+    let stream = KinesisStream::reliable("orders").fan_out(FanOut::registered("reports"));
     let (mut subscription, _) = testing::subscription(["one book"]).stream(stream).await;
     subscription.next().await.unwrap().unwrap().ack();
 }
@@ -136,7 +136,7 @@ async fn a_subscription_yields_its_records_in_order_and_ends() {
 async fn a_subscription_redelivers_with_the_pauses_of_production_and_ends_after_the_last_record() {
     let (orders, verdicts) = testing::subscription(["away", "there"]).await;
     let start = Instant::now();
-    let seen = orders.tolerant().and_then(async |order| {
+    let seen = orders.and_then(async |order| {
         let seen = (order.attempt(), start.elapsed().as_secs());
         if order.payload() == "away" && order.attempt() < 3 {
             order.nack_because("away");
@@ -177,7 +177,7 @@ async fn errors_come_in_their_place() {
     assert_eq!(payloads(orders).await, all);
 
     let (orders, verdicts) = testing::subscription(items()).await;
-    assert_eq!(payloads(orders.tolerant()).await, ["a", "b", "Lasting", "Record", "c"]);
+    assert_eq!(payloads(orders).await, ["a", "b", "Lasting", "Record", "c"]);
     assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked, Verdict::Acked]);
 
     let (orders, verdicts) = testing::subscription([Ok("a"), Err(testing::error(Fatal)), Ok("b")]).await;
@@ -270,16 +270,16 @@ async fn settings_apply_to_poison_records() {
         }
         Ok(())
     };
-    let stream = || KinesisStream::new("orders").max_attempts(2);
+    let stream = || KinesisStream::reliable("orders").max_attempts(2);
     let (orders, verdicts) =
         testing::subscription(["poison", "late", "good"]).stream(stream().dead_letter("dead")).await;
-    orders.tolerant().try_for_each(handle).await.unwrap();
+    orders.try_for_each(handle).await.unwrap();
     let letters = verdicts.dead_letters();
     let letters: Vec<_> = letters.iter().map(|dead| (dead.record().stream(), dead.reason(), dead.attempts())).collect();
     assert_eq!(letters, [("orders", "no JSON", 1), ("orders", "away", 2)]);
 
     let (orders, _) = testing::subscription(["good", "poison"]).stream(stream()).await;
-    let error = orders.tolerant().try_for_each(handle).await.unwrap_err();
+    let error = orders.try_for_each(handle).await.unwrap_err();
     assert!(matches!(&error, KinesisError::AttemptsSpent { record, .. } if record.payload() == "poison"), "{error:?}");
 }
 
@@ -287,7 +287,7 @@ async fn settings_apply_to_poison_records() {
 #[tokio::test(start_paused = true)]
 async fn old_records_are_passed_over_as_the_settings_say() {
     let old = testing::delivery("old").arrived_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_600_000_000));
-    let stream = KinesisStream::new("orders").max_age(Duration::from_hours(1)).too_old(TooOld::Skip);
+    let stream = KinesisStream::reliable("orders").max_age(Duration::from_hours(1)).too_old(TooOld::Skip);
     let items = [Ok(old), Err(testing::error(ErrorClass::Lasting)), Ok(testing::delivery("new"))];
     let (orders, verdicts) = testing::subscription(items).stream(stream).await;
     assert_eq!(payloads(orders).await, ["Lasting", "new"]);
@@ -298,7 +298,7 @@ async fn old_records_are_passed_over_as_the_settings_say() {
 #[tokio::test(start_paused = true)]
 async fn batches_chunks_and_keys_work_on_a_test_subscription() {
     let (orders, verdicts) = testing::subscription((0..10).map(|n| n.to_string())).await;
-    let sizes = orders.tolerant().batches(4).unwrap().and_then(async |batch| {
+    let sizes = orders.batches(4).unwrap().and_then(async |batch| {
         let size = batch.len();
         batch.commit().await.map(|_| size)
     });
@@ -307,7 +307,7 @@ async fn batches_chunks_and_keys_work_on_a_test_subscription() {
 
     let (orders, verdicts) = testing::subscription(["a", "poison", "b"]).await;
     let calls = AtomicUsize::new(0);
-    let process = orders.tolerant().batches(3).unwrap().process(1, async |batch| {
+    let process = orders.batches(3).unwrap().process(1, async |batch| {
         calls.fetch_add(1, Ordering::Relaxed);
         let poison = batch.payloads().any(|payload| payload == "poison");
         if poison && batch.len() > 1 { Err("a poison record") } else { Ok(()) }
@@ -327,7 +327,7 @@ async fn batches_chunks_and_keys_work_on_a_test_subscription() {
         order.commit().await?;
         Ok(Some(payload))
     };
-    let done = orders.tolerant().buffer_by_key(8, order).try_filter_map(async |payload| Ok(payload));
+    let done = orders.buffer_by_key(8, order).try_filter_map(async |payload| Ok(payload));
     assert_eq!(done.try_collect::<Vec<_>>().await.unwrap(), ["b0", "a0", "a1"]);
 }
 
@@ -347,7 +347,7 @@ async fn a_test_subscription_can_seek_and_close() {
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "invalid max_attempts")]
 async fn a_setting_outside_its_limits_is_refused() {
-    drop(testing::subscription(["a"]).stream(KinesisStream::new("orders").max_attempts(0)).await);
+    drop(testing::subscription(["a"]).stream(KinesisStream::reliable("orders").max_attempts(0)).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -32,8 +32,8 @@ const LIMITS: &str = "KINESIS_STREAM_LIMITS";
 /// leases.
 pub(crate) fn quick(stream: &str) -> KinesisStream {
     let stream = match env::var(FAN_OUT) {
-        Ok(consumer) => KinesisStream::new(stream).fan_out(FanOut::registered(consumer)),
-        Err(_) => KinesisStream::new(stream),
+        Ok(consumer) => KinesisStream::reliable(stream).fan_out(FanOut::registered(consumer)),
+        Err(_) => KinesisStream::reliable(stream),
     };
     let stream = match env::var_os(LIMITS) {
         Some(_) => stream,

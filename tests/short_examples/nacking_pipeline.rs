@@ -13,11 +13,11 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
-    let quakes = KinesisStream::new("quakes").initial_position(KinesisPosition::horizon()).deaggregate();
+    let quakes = KinesisStream::reliable("quakes");
     let on_drop = if std::fs::exists("ack-on-drop")? { OnDrop::Ack } else { OnDrop::Redeliver };
     let quakes = broker.subscribe(quakes.on_drop(on_drop)).await?;
     let consumed = quakes
-        .tolerant() // Drops the errors that the library logs and handles.
+         // Drops the errors that the library logs and handles.
         .decode_each(kinesis_stream::payload::json)
         .map(async |quake| Ok(enrich(quake?).await))
         .buffer_unordered(64)

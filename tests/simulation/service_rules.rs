@@ -38,7 +38,7 @@ async fn four_shards() -> Emulator {
 }
 
 async fn discarding(kinesis: &Emulator) -> Subscription {
-    let stream = KinesisStream::new("s").initial_position(KinesisPosition::horizon()).discard_foreign_hash_keys();
+    let stream = KinesisStream::reliable("s").discard_foreign_hash_keys();
     connected(kinesis).await.subscribe(stream.poll_interval(Duration::from_millis(100))).await.unwrap()
 }
 
@@ -114,7 +114,7 @@ async fn a_dead_letter_stream_that_takes_smaller_records_is_warned_of() {
             summary["MaxRecordSizeInKiB"] =
                 if summary["StreamName"] == "dead" { dead_letter_kib } else { 2_048 }.into();
         });
-        let stream = KinesisStream::new("s").max_attempts(1).dead_letter("dead");
+        let stream = KinesisStream::reliable("s").max_attempts(1).dead_letter("dead");
         connected(&kinesis).await.subscribe(stream).await.unwrap().close().await;
         assert_eq!(logged.with("takes smaller records than its source").len(), warnings, "{dead_letter_kib} KiB");
     }
@@ -163,7 +163,7 @@ async fn a_fleet_that_starts_at_once_fails_no_subscribe() {
         let config = config.retry_config(RetryConfig::standard()).build();
         let instance = async |_| {
             let broker = KinesisBroker::from_config(config.clone()).connect().await.unwrap();
-            let stream = |n| KinesisStream::new(format!("s{n}")).max_attempts(1).dead_letter("dead");
+            let stream = |n| KinesisStream::reliable(format!("s{n}")).max_attempts(1).dead_letter("dead");
             join_all((0..streams).map(async |n| broker.subscribe(stream(n)).await.is_ok())).await
         };
         let begun = Instant::now();
@@ -180,7 +180,7 @@ async fn a_fleet_that_starts_at_once_fails_no_subscribe() {
 // R6
 #[tokio::test(start_paused = true)]
 async fn a_replay_from_before_the_retention_warns() {
-    let (stream, ago) = (|| KinesisStream::new("s"), |hours| KinesisPosition::ago(Duration::from_hours(hours)));
+    let (stream, ago) = (|| KinesisStream::reliable("s"), |hours| KinesisPosition::ago(Duration::from_hours(hours)));
     // The subscription, the age of the stream in hours, and whether it warns.
     let table = [
         (stream().start_at(ago(25)), 30, true),

@@ -73,17 +73,17 @@ impl Connection {
         match self {
             Self::Bare(client) => bare(client, stream, canned, handling).await,
             Self::KinesisStream(broker) if handling.is_zero() => {
-                subscribed(broker, KinesisStream::new(stream), canned, |subscription| ack(subscription, all)).await
+                subscribed(broker, KinesisStream::reliable(stream), canned, |subscription| ack(subscription, all)).await
             }
             Self::KinesisStream(broker) => {
                 let canned = *canned;
-                subscribed(broker, KinesisStream::new(stream), &canned, |subscription| {
+                subscribed(broker, KinesisStream::reliable(stream), &canned, |subscription| {
                     ahead(subscription, canned, handling)
                 })
                 .await
             }
             Self::Ruststream(broker) => {
-                let subscriber = broker.subscribe_stream(peer::KinesisStream::new(stream)).await?;
+                let subscriber = broker.subscribe_stream(peer::KinesisStream::reliable(stream)).await?;
                 tokio::spawn(consume(subscriber, all)).await?
             }
         }
@@ -92,7 +92,7 @@ impl Connection {
 
 /// Handles as many pages at a time as there are shards.
 async fn ahead(subscription: Subscription, canned: Canned, handling: Duration) -> Result<u32> {
-    let batches = subscription.tolerant().batches_by_shard(canned.records_per_page)?;
+    let batches = subscription.batches_by_shard(canned.records_per_page)?;
     let handled = batches.map_ok(async |batch| {
         let seen = batch.payloads().map(|payload| look(payload)).sum::<u32>();
         handle(handling).await;

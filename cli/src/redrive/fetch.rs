@@ -98,7 +98,8 @@ impl<'a> Fetcher<'a> {
             selection::lease_edits(wanted.stream(), &shards, slice::from_ref(shard), &wanted.position(), description)?;
         edit::apply(&leases, &rows, false).await?;
         let broker = self.access.broker().await?.lease_store(leases).connect().await?;
-        let stream = KinesisStream::new(wanted.stream()).consumer(selection::CONSUMER).ack_on_drop().deaggregate();
+        let stream = KinesisStream::reliable(wanted.stream()).consumer(selection::CONSUMER).ack_on_drop();
+        let stream = stream.initial_position(KinesisPosition::latest()).yield_handled_errors();
         let stream = stream.read_limit(1).stop_at(KinesisPosition::after(shard.clone(), number.clone()));
         log::suppress_unread_warnings();
         let record = first_if_matching(broker.subscribe(stream).await?, wanted).await;

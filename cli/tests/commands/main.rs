@@ -179,8 +179,8 @@ async fn finish(command: &mut Command, input: &[u8]) -> Ended {
 }
 
 async fn subscribe(broker: &ConnectedKinesisBroker) -> Tolerant {
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon());
-    broker.subscribe(stream).await.unwrap().tolerant()
+    let stream = KinesisStream::reliable(STREAM);
+    broker.subscribe(stream).await.unwrap()
 }
 
 /// The payloads of the next records, sorted. Each is committed.
@@ -353,8 +353,8 @@ async fn a_profile_of_aws_login_is_understood() {
 async fn lag_counts_a_shard_that_no_instance_reads() {
     let site = Site::new(2).await;
     let broker = site.broker("worker-1").await;
-    let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).max_leases(1);
-    let mut records = broker.subscribe(stream).await.unwrap().tolerant();
+    let stream = KinesisStream::reliable(STREAM).max_leases(1);
+    let mut records = broker.subscribe(stream).await.unwrap();
     site.put(&["a", "b", "c", "d"]).await;
     next(&mut records, 1).await;
     tokio::time::sleep(Duration::from_millis(2_100)).await;
@@ -392,7 +392,7 @@ async fn reset_under_a_sink(site: &Site) {
     let position = Arc::new(std::sync::Mutex::new(None));
     let read = async |expected: &[&str]| {
         let (broker, stored) = (site.broker("worker-1").await, Arc::clone(&position));
-        let stream = KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip();
+        let stream = KinesisStream::reliable(STREAM).stop_at_tip();
         let stream = stream.resume_from(move |_, _| future::ok::<_, KinesisError>(stored.lock().unwrap().clone()));
         let write = |record: Delivery| {
             *position.lock().unwrap() = Some(record.sink_position());

@@ -83,7 +83,7 @@ async fn redrive_reads_the_dead_letters_of_every_release() {
         assert_eq!(fields(&served.run(&format!("redrive {dead} --apply --json")).await.json(), "published"), [5]);
     }
     let broker = KinesisBroker::new().endpoint(served.kinesis.endpoint()).test_credentials().connect().await.unwrap();
-    let stream = KinesisStream::new("stream").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
+    let stream = KinesisStream::reliable("stream").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
     let records = broker.subscribe(stream).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
     let mut records: Vec<_> = records.try_collect().await.unwrap();
     for records in [&mut records, &mut expected] {
@@ -206,7 +206,7 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
     let aggregated = broker.publisher().publish_all(PublishTo::new(STREAM).aggregate(), small.clone()).await;
     let second = aggregated[1].as_ref().unwrap();
     assert!(second.sub_sequence_number().is_some());
-    let stream = KinesisStream::new(STREAM).start_at(KinesisPosition::horizon()).deaggregate().dead_letter("dead");
+    let stream = KinesisStream::reliable(STREAM).start_at(KinesisPosition::horizon()).dead_letter("dead");
     let refuse_large = async |order: &Delivery| match order.partition_key() {
         Some("large") => Err(HandlerError::reject("no JSON")),
         _ => Ok(()),
@@ -230,7 +230,7 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
         assert!(said.contains(&format!("{SHARD}:7 has expired from orders")), "{said}");
         assert!(!said.contains("WARN"), "{said}");
     }
-    let again = KinesisStream::new("again").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
+    let again = KinesisStream::reliable("again").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
     let records = broker.subscribe(again).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
     let mut records: Vec<_> = records.try_collect().await.unwrap();
     records.sort_by_key(|record| record.partition_key().to_owned());

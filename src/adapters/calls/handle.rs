@@ -111,9 +111,8 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// Sets how long one call may take. There is no limit by default. A call that exceeds the timeout is cancelled, and
     /// counts as a failed attempt.
     ///
-    /// Because the service may be hanging for all records, a record's last attempt is treated as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage). It counts only once a later call has succeeded, or
-    /// no new record has failed for twice the maximum [`retry_backoff`](crate::KinesisStream::retry_backoff).
+    /// The service may be hanging for all records, so timeouts can indicate an
+    /// [outage](crate::KinesisStream::max_attempts), like any other failures.
     ///
     /// ```
     /// use std::time::Duration;

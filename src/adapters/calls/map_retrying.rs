@@ -36,9 +36,8 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// Sets how long one call may take. The default is 5 s. A call that exceeds the timeout is cancelled, and counts as
     /// a failed attempt.
     ///
-    /// Because the service may be hanging for all records, a record's last attempt is treated as under
-    /// [`pause_on_outage`](crate::KinesisStream::pause_on_outage). It counts only once a later call has succeeded, or
-    /// no new record has failed for twice the maximum [`retry_backoff`](crate::KinesisStream::retry_backoff).
+    /// The service may be hanging for all records, so timeouts can indicate an
+    /// [outage](crate::KinesisStream::max_attempts), like any other failures.
     ///
     /// ```
     /// use std::time::Duration;
@@ -47,7 +46,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// # async fn render(page: &Delivery) -> std::io::Result<Vec<u8>> { Ok(Vec::new()) }
     ///
     /// fn rendered(pages: Subscription) -> impl Stream<Item = Result<Delivery<Vec<u8>>, KinesisError>> {
-    ///     pages.tolerant().map_retrying(4, render).timeout(Duration::from_secs(20))
+    ///     pages.map_retrying(4, render).timeout(Duration::from_secs(20))
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -65,7 +64,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// # async fn render(page: &Delivery) -> std::io::Result<Vec<u8>> { Ok(Vec::new()) }
     ///
     /// fn rendered(pages: Subscription) -> impl Stream<Item = Result<Delivery<Vec<u8>>, KinesisError>> {
-    ///     pages.tolerant().map_retrying(32, render).parallel()
+    ///     pages.map_retrying(32, render).parallel()
     /// }
     /// ```
     pub fn parallel(mut self) -> Self

@@ -83,7 +83,7 @@ impl<T, E> ChunkBuffer<T, E> {
             ready!(yield_point.poll_proceed(cx));
             let Some(item) = self.next_ready_item(source.as_mut(), cx) else { break };
             let item = as_result(item, &mut self.input);
-            self.accept(item, source.as_mut());
+            self.accept(item);
         }
         self.open_chunk.apply_flush_requests(requests);
         Poll::Ready(())
@@ -191,21 +191,14 @@ impl<T, E> ChunkBuffer<T, E> {
     /// Stores an item from the source. Items go into the open chunk until the first error, and later items are kept
     /// with that error and get no call. The exception is the parts that the error overtook in `split_each`.
     #[inline]
-    fn accept<S>(&mut self, item: Result<T, E>, mut source: Pin<&mut Option<S>>) {
+    fn accept(&mut self, item: Result<T, E>) {
         match (item, &mut self.failure) {
             (Ok(item), None) => self.push(item),
             (Err(error), None) => self.failure = Some((error, Vec::new())),
             // These parts precede the error in their shard. Unless they are written, every restart would end at the
             // same error (B11).
             (Ok(part), Some((_, later))) if later.is_empty() && self.input.has_overtaken_parts() => self.push(part),
-            (item, Some((_, later))) => {
-                // A subscription behind a channel cannot be held back, and each further error may have settled a record
-                // (A2, A7). So drop the source at the second error.
-                if item.is_err() && self.input.may_be_channel {
-                    cancel_calls(|| source.set(None));
-                }
-                later.push(item);
-            }
+            (item, Some((_, later))) => later.push(item),
         }
     }
 }

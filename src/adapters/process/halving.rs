@@ -32,7 +32,7 @@ impl HalvingThrottle {
 
 /// Tracks whether the halving of one batch has shown that an ordered sink works while a record fails.
 ///
-/// `pause_on_outage` treats the success of another record as proof that the sink works, but with `in_order`, no later
+/// The breaker treats the success of another record as proof that the sink works, but with `in_order`, no later
 /// record may be written. Apart from a [trial](super::trials), only one kind of evidence remains: a batch failed, an
 /// earlier half of it then succeeded, and a record then fails alone. This evidence accounts for only one record, so the
 /// next failing record needs new evidence.

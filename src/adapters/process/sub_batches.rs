@@ -10,7 +10,7 @@
 //! **A sink that stores positions receives a sub-batch only once all earlier records are settled** (Z4), and its
 //! sub-batches consist of whole records.
 //!
-//! **With `in_order`, no later record can succeed while a record fails,** so `pause_on_outage` would wait for its whole
+//! **With `in_order`, no later record can succeed while a record fails,** so the breaker would wait for its whole
 //! grace period for each poison record (B3). [`PoisonSearch`] and [`TrialScheduler`] find other evidence that the sink
 //! works.
 //!

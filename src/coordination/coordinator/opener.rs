@@ -271,11 +271,6 @@ impl ShardOpener {
             reader.mark_resuming_earlier_start();
         } else if *purpose == OpenPurpose::Initial && plan.is_first_start_unknown {
             self.context.warn_of_unknown_first_start(&shard.id);
-        } else if *purpose == OpenPurpose::Initial
-            && position.checkpoint != Checkpoint::Since(0)
-            && !self.context.has_leases_in_memory()
-        {
-            self.context.warn_of_default_start(&shard.id);
         }
         if let Some(opened_source) = opened_source {
             reader = reader.with_source(opened_source.source);

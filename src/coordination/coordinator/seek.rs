@@ -49,14 +49,14 @@ impl StreamStartInfo {
         self.service_now.advanced_by(self.captured_at.elapsed())
     }
 
-    /// Builds the planner's start positions. Resolves the initial position (`latest` by default) and the forced start
-    /// (`start_at`, which overrides checkpoints), if any, against the service's time at the start of the subscription.
+    /// Builds the planner's start positions. Resolves the initial position and the forced start (`start_at`, which
+    /// overrides checkpoints), if any, against the service's time at the start of the subscription.
     pub(super) fn planner_start(
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,
     ) -> PlannerStart {
         let tip = tip_timestamp(self.service_now.at_least);
-        let initial = ResolvedStart::new(initial.unwrap_or(Position::Latest), is_initial_ago, tip);
+        let initial = ResolvedStart::new(initial, is_initial_ago, tip);
         PlannerStart {
             created: self.created,
             initial,

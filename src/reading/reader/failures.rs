@@ -224,7 +224,7 @@ impl ShardReader {
     /// has expired, it was not a checkpoint, so the expiry check reports no lost checkpoint.
     fn is_at_configured_record(&self) -> bool {
         let settings = &self.context.settings;
-        settings.start_at.iter().chain(&settings.initial_position).any(|position| match &position.0 {
+        settings.start_at.iter().chain([&settings.initial_position]).any(|position| match &position.0 {
             RequestedPosition::Fixed(Position::Sequence(_, number)) => {
                 self.checkpoint_record() == Some(number.sequence_number())
             }

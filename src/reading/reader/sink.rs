@@ -287,9 +287,7 @@ impl ShardReader {
         match (reason, sources.checkpoint) {
             _ if start.is_end() => self.cursor = ReadCursor::End(Vec::new()),
             // Keep the reader's origin: for a new consumer, it may be more exact than a checkpoint.
-            (StartReason::InitialPosition, None) if context.initial_kind == InitialKind::Relative => {
-                self.context.warn_of_default_start(&self.shard.id);
-            }
+            (StartReason::InitialPosition, None) if context.initial_kind == InitialKind::Relative => {}
             (StartReason::InitialPosition, _) => self.resume_at = initial.clone(),
             _ => (self.resume_at, self.forecast) = (start.origin(), Forecast::Unknown),
         }

@@ -33,7 +33,6 @@ pub(super) struct GivenAdvice {
     closed_early: AtomicBool,
     overload: AtomicBool,
     unavailable_shard: AtomicBool,
-    no_checkpoint: AtomicBool,
     unknown_first_start: AtomicBool,
 }
 
@@ -53,18 +52,6 @@ macro_rules! log_once {
 }
 
 impl SubscriptionContext {
-    /// Warns, once per subscription, that a shard without a checkpoint opens at the default position `latest`, and so
-    /// skips older records (R5). Does nothing if the program chose a start position.
-    pub(crate) fn warn_of_default_start(&self, shard: &ShardId) {
-        if self.settings.initial_position.is_none() && self.settings.start_at.is_none() {
-            log_once!(
-                self.no_checkpoint => warn, %shard,
-                "no checkpoint was found, so older records are skipped: unless the consumer is new, check its name, \
-                 its lease store, and whether it gave the stream by name or by ARN (logged once)"
-            );
-        }
-    }
-
     /// Warns, once per subscription, that a shard opens at its oldest record despite `latest` or `ago`, because the
     /// time of the consumer's first start is unknown (R5).
     pub(crate) fn warn_of_unknown_first_start(&self, shard: &ShardId) {
@@ -101,7 +88,7 @@ impl SubscriptionContext {
             self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
             "the sink is unavailable for only one shard: other shards succeed, but `unavailable` pauses them too. \
              Answer with `BatchFailures::all` in `process`, or with a plain error in `handle` or `map_retrying`. \
-             These use attempts, and pause no other shard unless `pause_on_outage` is set (logged once)"
+             These use attempts, and pause no other shard while its records succeed (logged once)"
         );
     }
 

@@ -44,7 +44,7 @@ pub(crate) struct FailedAttempt {
     /// Whether the record is given up if this attempt counts.
     pub(crate) is_last_attempt: bool,
     /// Whether the record keeps a closed shard or a bounded read from ending. If so, an outage exempts its attempts
-    /// only for the grace period (L12), because the records that could end the outage may be waiting for this record.
+    /// only for the grace period (B3), because the records that could end the outage may be waiting for this record.
     pub(crate) blocks_end: bool,
     /// The normal backoff before the next attempt.
     pub(crate) backoff: Duration,
@@ -91,13 +91,7 @@ impl FunctionHealth {
     /// started after the record first failed, the function is not down now, and that failure was not part of a
     /// confirmed outage.
     fn is_suspected_poison(&self, history: FailureHistory) -> bool {
-        history.first_failure <= self.last_success && !self.is_down() && !self.was_in_outage(history)
-    }
-
-    /// Returns whether the function's current streak counts as an outage. A streak of timeouts can do so without
-    /// opening the breaker.
-    fn is_down(&self) -> bool {
-        self.streak.as_ref().is_some_and(FunctionFailureStreak::is_outage)
+        history.first_failure <= self.last_success && !self.is_open() && !self.was_in_outage(history)
     }
 
     /// Returns whether the function's current streak holds the breaker open.
@@ -109,11 +103,9 @@ impl FunctionHealth {
     /// `clock` is the breaker's logical time, which counts failures. Returns the streak's start time if it had opened
     /// the breaker.
     fn end_streak(&mut self, clock: FailureTick) -> Option<Instant> {
-        let streak = self.streak.take()?;
-        if streak.is_outage() {
-            self.last_outage = Some((streak.first_failure..=clock, false));
-        }
-        streak.is_open().then_some(streak.since)
+        let streak = self.streak.take().filter(FunctionFailureStreak::is_open)?;
+        self.last_outage = Some((streak.first_failure..=clock, false));
+        Some(streak.since)
     }
 }
 
@@ -121,8 +113,6 @@ impl FunctionHealth {
 /// `max_attempts`.
 #[derive(Debug)]
 pub(super) struct Breaker {
-    /// Whether `pause_on_outage` is set, so that outages are inferred from failures.
-    pause_on_outage: bool,
     /// How long a record's last attempt may be repeated while waiting for a success or a detected outage.
     grace_period: Duration,
     seed: u64,
@@ -136,12 +126,10 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a closed circuit breaker. With `pause_on_outage`, it also infers outages from ordinary failures.
-    /// `grace_period` limits how long a last attempt is repeated while waiting for a success, and `seed` seeds the
-    /// jitter of the probes.
-    pub(super) fn new(pause_on_outage: bool, grace_period: Duration, seed: u64) -> Self {
+    /// Creates a closed circuit breaker. `grace_period` limits how long a last attempt is repeated while waiting for a
+    /// success, and `seed` seeds the jitter of the probes.
+    pub(super) fn new(grace_period: Duration, seed: u64) -> Self {
         Self {
-            pause_on_outage,
             grace_period,
             seed,
             clock: FailureTick::default(),
@@ -185,16 +173,14 @@ impl Breaker {
         // since. Otherwise a record that fails in one function after another would wait for new evidence in each of
         // them.
         let has_failed_elsewhere = history.is_some_and(|history| history.function != function && history.has_later_ack);
-        if has_failed_elsewhere && symptom != FailureSymptom::Unavailable && !health.is_down() {
+        if has_failed_elsewhere && symptom != FailureSymptom::Unavailable && !health.is_open() {
             return None;
         }
         history.take_if(|history| history.function != function || health.was_in_outage(*history));
         if let Some(history) =
             history.filter(|history| symptom != FailureSymptom::Unavailable && health.is_suspected_poison(*history))
         {
-            let may_be_outage =
-                !history.has_later_success && (self.pause_on_outage || symptom == FailureSymptom::Timeout);
-            return (may_be_outage && is_last_attempt)
+            return (!history.has_later_success && is_last_attempt)
                 .then_some(AttemptExemption::Outage(backoff.min(MAX_OUTAGE_BACKOFF)));
         }
         self.clock.0 += 1;
@@ -217,23 +203,17 @@ impl Breaker {
             streak.grew_at = now;
         }
         streak.record_failure(symptom, if is_counted || is_inherited_unsettled { 0 } else { records }, reason, now);
-        streak.open_if_due(self.pause_on_outage, tick, now);
+        streak.open_if_due(tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {
             let probes = self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now));
             until_probe = probes.on_failure(symptom == FailureSymptom::Unavailable, now);
         }
-        // Inherited unsettled records are not counted in the streak, so any panic on such a record could be the tenth
-        // in a row, which would indicate a broken process.
-        let is_possible_outage = streak.is_possible_outage(self.pause_on_outage)
-            || is_inherited_unsettled && symptom == FailureSymptom::Panic;
-        if !is_possible_outage {
-            None
-        } else if is_inherited_unsettled && streak.needs_other_records() {
+        if is_inherited_unsettled && streak.needs_other_records() {
             Some(AttemptExemption::NeedsOtherRecords)
         } else if blocks_end && streak.has_outlasted_grace() {
             None
-        } else if streak.is_outage() {
+        } else if streak.is_open() {
             Some(AttemptExemption::Outage(backoff.max(until_probe).min(MAX_OUTAGE_BACKOFF)))
         } else if is_last_attempt {
             streak.exempt_last_attempt(backoff, now).map(AttemptExemption::NoEvidence)
@@ -377,15 +357,14 @@ impl Breaker {
         }
     }
 
-    /// Returns the most severe failure streak that is attributed to the sink, with its last symptom. A streak that
-    /// pauses delivery ranks first, and then the longest streak. The statistics and the outage warning report it.
+    /// Returns the most severe failure streak that is attributed to the sink. A streak that pauses delivery ranks
+    /// first, and then the longest streak. The statistics and the outage warning report it.
     ///
     /// `has_unsettled` is whether the subscription has records in flight. Without any, a streak is reported only for
     /// `FAILURE_RETENTION` after its last failure.
-    pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<(SinkFailure, FailureSymptom)> {
-        let failures =
-            self.streaks().filter_map(|streak| Some((streak.sink_failure(has_unsettled, now)?, streak.last_symptom)));
-        failures.max_by_key(|(failure, _)| (failure.is_paused, failure.lasted))
+    pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
+        let failures = self.streaks().filter_map(|streak| streak.sink_failure(has_unsettled, now));
+        failures.max_by_key(|failure| (failure.is_paused, failure.lasted))
     }
 
     fn streaks(&self) -> impl Iterator<Item = &FunctionFailureStreak> {
@@ -418,31 +397,28 @@ mod tests {
     fn an_attempt_counts_unless_the_sink_may_be_to_blame() {
         let (older, later) = (Some(ObservedSuccess::Ack(FailureTick(0))), Some(ObservedSuccess::Ack(FailureTick(1))));
         let elsewhere = Some(ObservedSuccess::Call(UserFunction::Step(StepId::unique()), FailureTick(1)));
-        // `pause_on_outage`; other records that failed; the success that follows; seconds; the attempt; whether it
-        // counts; whether the breaker is open.
+        // Other records that failed; the success that follows; seconds; the attempt; whether it counts; whether the
+        // breaker is open.
         let table = [
-            (false, 50, None, 0, LAST, true, false),
-            (false, 0, later, 0, DECLARED, false, true),
-            (true, 8, None, 0, NACK, true, false),
-            (true, 9, None, 0, NACK, false, true),
-            (true, 9, None, 999, LAST, false, true),
-            (true, 0, None, 119, LAST, false, false),
-            (true, 0, None, 120, LAST, true, false),
-            (true, 200, later, 0, LAST, true, false),
-            (true, 200, older, 0, LAST, false, false),
-            (true, 0, elsewhere, 0, LAST, false, false),
-            (false, 0, None, 119, TIMEOUT, false, false),
-            (false, 0, None, 120, TIMEOUT, true, false),
-            (false, 0, later, 0, TIMEOUT, true, false),
-            (false, 9, None, 119, TIMEOUT, false, false),
-            (false, 9, None, 120, TIMEOUT, true, false),
-            (true, 9, None, 999, TIMEOUT, false, true),
-            (true, 9, None, 119, FailedAttempt { blocks_end: true, ..LAST }, false, true),
-            (true, 9, None, 120, FailedAttempt { blocks_end: true, ..LAST }, true, true),
-            (true, 9, None, 999, FailedAttempt { blocks_end: true, ..DECLARED }, false, true),
+            (0, later, 0, DECLARED, false, true),
+            (8, None, 0, NACK, true, false),
+            (9, None, 0, NACK, false, true),
+            (9, None, 999, LAST, false, true),
+            (0, None, 119, LAST, false, false),
+            (0, None, 120, LAST, true, false),
+            (200, later, 0, LAST, true, false),
+            (200, older, 0, LAST, false, false),
+            (0, elsewhere, 0, LAST, false, false),
+            (0, None, 119, TIMEOUT, false, false),
+            (0, None, 120, TIMEOUT, true, false),
+            (0, later, 0, TIMEOUT, true, false),
+            (9, None, 999, TIMEOUT, false, true),
+            (9, None, 119, FailedAttempt { blocks_end: true, ..LAST }, false, true),
+            (9, None, 120, FailedAttempt { blocks_end: true, ..LAST }, true, true),
+            (9, None, 999, FailedAttempt { blocks_end: true, ..DECLARED }, false, true),
         ];
-        for row @ (infers, others, success, seconds, attempt, counts, is_open) in table {
-            let (mut breaker, mut history, start) = (Breaker::new(infers, GRACE, 1), None, Instant::now());
+        for row @ (others, success, seconds, attempt, counts, is_open) in table {
+            let (mut breaker, mut history, start) = (Breaker::new(GRACE, 1), None, Instant::now());
             breaker.on_failure(NACK, &mut history, &NackReason::Nacked, start);
             for _ in 0..others {
                 breaker.on_failure(NACK, &mut None, &NackReason::Nacked, start);
@@ -464,7 +440,7 @@ mod tests {
     // B3
     #[test]
     fn an_attempt_that_began_before_the_function_worked_again_does_not_count() {
-        let (mut breaker, mut history, now) = (Breaker::new(false, GRACE, 1), None, Instant::now());
+        let (mut breaker, mut history, now) = (Breaker::new(GRACE, 1), None, Instant::now());
         breaker.on_failure(TIMEOUT, &mut history, &NackReason::Nacked, now);
         breaker.refresh_history(history.as_mut().unwrap());
         breaker.on_success(ObservedSuccess::Ack(breaker.clock()), now);
@@ -476,7 +452,7 @@ mod tests {
     // B2
     #[test]
     fn the_breaker_closes_once_each_function_that_is_down_has_succeeded_or_is_gone() {
-        let (mut breaker, start) = (Breaker::new(false, GRACE, 1), Instant::now());
+        let (mut breaker, start) = (Breaker::new(GRACE, 1), Instant::now());
         let [lookup, write] = [(); 2].map(|()| UserFunction::Step(StepId::unique()));
         for function in [lookup, write] {
             breaker.on_failure(FailedAttempt { function, ..DECLARED }, &mut None, &NackReason::Nacked, start);

@@ -156,7 +156,7 @@ mod tests {
     const GIVEN_UP: Disposition = LeaveToNextOwner { is_given_up: true };
 
     fn settings(max_attempts: Option<u32>, has_dead_letters: bool) -> Settings {
-        let (_, mut settings) = KinesisStream::new("orders").into_validated().unwrap();
+        let (_, mut settings) = KinesisStream::reliable("orders").into_validated().unwrap();
         settings.retries.max_attempts = max_attempts;
         settings.retries.dead_letter = has_dead_letters.then(|| Arc::from("dead"));
         settings

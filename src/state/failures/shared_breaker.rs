@@ -48,7 +48,7 @@ impl SharedBreaker {
     /// times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
-        let breaker = Breaker::new(settings.pause_on_outage, settings.outage_grace(), seed);
+        let breaker = Breaker::new(settings.outage_grace(), seed);
         Self {
             awaits_success: AtomicBool::new(false),
             clock: AtomicU64::new(0),
@@ -145,7 +145,7 @@ impl SharedBreaker {
         lock(&self.breaker).on_probe_delivered();
     }
 
-    pub(crate) fn sink_failure(&self, has_unsettled: bool) -> Option<(SinkFailure, FailureSymptom)> {
+    pub(crate) fn sink_failure(&self, has_unsettled: bool) -> Option<SinkFailure> {
         lock(&self.breaker).sink_failure(has_unsettled, Instant::now())
     }
 }

@@ -52,7 +52,7 @@ pub(super) struct FunctionFailureStreak {
     /// The time of the last failure. `reason` and `last_symptom` describe the same failure.
     failed_at: Instant,
     reason: NackReason,
-    pub(super) last_symptom: FailureSymptom,
+    last_symptom: FailureSymptom,
     /// When a handler last reported that the sink is unavailable.
     declared_at: Option<Instant>,
     /// Whether some record's last attempt was not counted, because no success had shown that the function works.
@@ -111,13 +111,9 @@ impl FunctionFailureStreak {
 
     /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
     ///
-    /// That is the case after an `unavailable` result, after [`MIN_OUTAGE_RECORDS`] records have panicked, or with
-    /// `pause_on_outage` after that many records have failed in any way.
-    pub(super) fn open_if_due(&mut self, pause_on_outage: bool, tick: FailureTick, now: Instant) {
-        if self.last_symptom == FailureSymptom::Unavailable
-            || self.panics >= MIN_OUTAGE_RECORDS
-            || pause_on_outage && self.has_many_records()
-        {
+    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records have failed in any way.
+    pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
+        if self.last_symptom == FailureSymptom::Unavailable || self.has_many_records() {
             self.opened.get_or_insert((tick, now));
         }
     }
@@ -132,16 +128,6 @@ impl FunctionFailureStreak {
         self.is_open().then_some(if self.declared_at.is_some() { OutageKind::Declared } else { OutageKind::Inferred })
     }
 
-    /// Returns whether the function is considered down: the streak has opened the breaker, or many records have failed
-    /// and the last failure was a timeout.
-    ///
-    /// Timeouts alone do not pause delivery, because the slots already limit such calls. They count as an outage only
-    /// during the grace period. Otherwise ten records that always hang would keep a backfill from ending.
-    pub(super) fn is_outage(&self) -> bool {
-        let is_in_grace = self.failed_at - self.grew_at < self.grace_period;
-        self.is_open() || self.last_symptom == FailureSymptom::Timeout && self.has_many_records() && is_in_grace
-    }
-
     /// Returns whether the grace period has passed without a new sign of an outage: no further record has started to
     /// fail, and no handler has declared the sink unavailable. A streak of panics never expires, because it ends the
     /// process (A15).
@@ -153,13 +139,6 @@ impl FunctionFailureStreak {
     /// Returns whether enough different records have failed in a row that they are unlikely to all be poison.
     pub(super) fn has_many_records(&self) -> bool {
         self.records >= MIN_OUTAGE_RECORDS
-    }
-
-    /// Returns whether the last failure may have been caused by an outage rather than by its record.
-    pub(super) fn is_possible_outage(&self, pause_on_outage: bool) -> bool {
-        pause_on_outage
-            || self.panics >= MIN_OUTAGE_RECORDS
-            || matches!(self.last_symptom, FailureSymptom::Unavailable | FailureSymptom::Timeout)
     }
 
     /// Returns whether the records skipped through remembered acks are needed to distinguish poison from an outage
@@ -200,16 +179,15 @@ impl FunctionFailureStreak {
 
     /// Describes the streak as a [`SinkFailure`] if it is attributed to the sink, and returns `None` otherwise.
     ///
-    /// The sink is held responsible if the breaker is open, if many records have failed over more than a single call,
-    /// or if a last attempt was exempted and records are still in flight (`has_unsettled`). With no records in flight,
-    /// the streak is reported only for `FAILURE_RETENTION` after its last failure.
+    /// The sink is held responsible if the breaker is open, or if a last attempt was exempted and records are still in
+    /// flight (`has_unsettled`). With no records in flight, the streak is reported only for `FAILURE_RETENTION` after
+    /// its last failure.
     pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
         if !has_unsettled && now - self.failed_at >= FAILURE_RETENTION {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_every_record = self.has_many_records() && self.failed_at - self.since >= SAME_CALL_WINDOW;
-        (is_paused || fails_every_record || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
+        (is_paused || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
             is_paused,

@@ -229,7 +229,10 @@ impl AckMark {
     /// malformed, or was written in a different [`AckMarkContext`].
     pub(crate) fn decode(text: &str, mark_context: AckMarkContext<'_>) -> Option<Self> {
         let (body, _) = text.rsplit_once(' ')?;
-        if text.len() > MAX_FINAL_MARK_BYTES || mark_context.append_checksum(body) != text {
+        // A mark that counts whole records ends before the first aggregated record, so it is valid in every mode.
+        let whole_records = AckMarkContext { aggregates: AggregateMode::YieldError, ..mark_context };
+        let has_checksum = |context: AckMarkContext<'_>| context.append_checksum(body) == text;
+        if text.len() > MAX_FINAL_MARK_BYTES || !(has_checksum(mark_context) || has_checksum(whole_records)) {
             return None;
         }
         let [_epoch, groups, truncated] = body.strip_prefix(VERSION)?.split(' ').collect::<Vec<_>>()[..] else {

@@ -34,6 +34,13 @@ pub(crate) enum Recipient {
     DeadLetterWriter,
 }
 
+/// Why a record is yielded in an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UnresolvedCause {
+    NoDeadLetter,
+    RefusedAggregate,
+}
+
 impl Shard {
     /// Takes back a record that no delivery holds, chooses its disposition (such as a retry, a dead letter or an
     /// error), and queues it accordingly. Returns the disposition that was applied.
@@ -147,7 +154,12 @@ impl Shard {
 
     /// Leaves a record unsettled for the rest of its generation and logs a warning, because the stream yields the
     /// record in an error (L12). The record is not in flight, so a drain does not wait for it.
-    pub(crate) fn leave_unresolved(&self, record_id: RecordId, settlement: Option<SettlementNotifier>) {
+    pub(crate) fn leave_unresolved(
+        &self,
+        record_id: RecordId,
+        settlement: Option<SettlementNotifier>,
+        cause: UnresolvedCause,
+    ) {
         self.with_lock_and_wake(|inner| {
             inner.tracker.mark_given_up(record_id);
             inner.tracker.nack(record_id);
@@ -165,7 +177,10 @@ impl Shard {
         }
         let Some(number) = number else { return };
         let context = &self.context;
-        let message = if context.settings.position_sink == PositionSink::User {
+        let message = if cause == UnresolvedCause::RefusedAggregate {
+            "an aggregated record is refused and stays unsettled: the checkpoint stops before the record. Remove \
+             `refuse_aggregates` to read its user records"
+        } else if context.settings.position_sink == PositionSink::User {
             "a record stays unsettled, because it has no dead letter: it is lost if your sink has stored a later \
              position, and otherwise the next start delivers it again. Set `dead_letter` or `dead_letter_with`"
         } else {
@@ -179,7 +194,7 @@ impl Shard {
         );
     }
 
-    /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (L12).
+    /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (B3).
     /// That is not the case while a bounded read waits for new records before a stop time in the future. `true` means
     /// that an outage exempts the failed attempts of these records from `max_attempts` only for a grace period.
     pub(crate) fn is_ending(&self) -> bool {

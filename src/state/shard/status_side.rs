@@ -112,13 +112,13 @@ impl Shard {
         });
     }
 
-    /// Warns if a `reliable` subscription closes while a failed record of the shard has attempts left. Attempts are
+    /// Warns if a subscription closes while a failed record of the shard has attempts left. Attempts are
     /// counted in memory, so a job that always ends that early never sets the record aside, and never gets past it.
     pub(crate) fn warn_of_unfinished_attempts(&self) {
         let settings = &self.context.settings;
         // A signal stops a service, whose next start runs long enough.
         let is_signal = self.context.lifecycle.close_request().is_some_and(|request| request.is_signal);
-        if settings.is_reliable && settings.retries.max_attempts.is_some() && !is_signal && self.has_failed_record() {
+        if settings.retries.max_attempts.is_some() && !is_signal && self.has_failed_record() {
             tracing::warn!(
                 target: LOG_TARGET, shard = %self.id,
                 "a failed record is left to the next start, which counts its attempts anew: if every run ends before \

@@ -1,4 +1,4 @@
-//! The records that a reliable subscription has yielded in an error (L12).
+//! The records that the subscription has yielded in an error (L12).
 //!
 //! Such a record is neither settled nor redelivered in its generation. Only the next opening of the shard delivers it
 //! again.

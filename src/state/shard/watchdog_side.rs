@@ -265,7 +265,7 @@ impl Shard {
     }
 
     /// Assesses the shard's unsettled records for a stall, and returns the most severe assessment, or `None` if there
-    /// is no record to assess. The oldest unresolved record, which a reliable subscription has yielded in an error and
+    /// is no record to assess. The oldest unresolved record, which the subscription has yielded in an error and
     /// never settles, takes precedence unless another assessment ends the subscription.
     pub(super) fn assess(&self, inner: &ShardInner, now: Instant) -> Option<StallAssessment> {
         let (context, intended) = (&self.context, self.context.watchdog.intended_waits());
@@ -274,7 +274,7 @@ impl Shard {
             inner.watch.are_calls_hanging(now) && context.watchdog.is_delivery_blocked.load(Ordering::Relaxed);
         // Only one chunk call runs at a time, so a hanging chunk call always blocks the later records.
         let calls_hang = shard_calls_hang || context.watchdog.is_chunk_call_hanging.load(Ordering::Relaxed);
-        let is_yielded_in_error = context.settings.is_reliable && !context.settings.retries.has_dead_letters();
+        let is_yielded_in_error = !context.settings.retries.has_dead_letters();
         let stall_context = StallContext {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
@@ -363,7 +363,7 @@ impl ShardInner {
         self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
     }
 
-    /// Returns the oldest record that a reliable subscription has yielded in an error (L12), as a candidate for the
+    /// Returns the oldest record that the subscription has yielded in an error (L12), as a candidate for the
     /// stall assessment. Such a record stays unsettled, and so holds back the checkpoint.
     fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
         let record_id = self.unresolved.first()?;

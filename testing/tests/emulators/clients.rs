@@ -177,7 +177,7 @@ async fn keys_keep_their_order_when_the_shard_count_is_updated() {
     assert!(kinesis.shards("s").await[2..].iter().all(|shard| !shard.parents.is_empty()));
 
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await.unwrap();
-    let stream = KinesisStream::new("s").initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let stream = KinesisStream::reliable("s").stop_at_tip();
     let read = broker.subscribe(stream.poll_interval(Duration::from_millis(50))).await.unwrap().map_ok(|delivery| {
         let said = (delivery.partition_key().unwrap().to_owned(), delivery.payload()[0]);
         delivery.ack();

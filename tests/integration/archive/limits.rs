@@ -89,7 +89,7 @@ async fn a_denial_becomes_lasting_and_an_outage_does_not() {
         let stream = archive.resume(quick(&job.stream).stop_at_tip().patience(Duration::from_secs(1)));
         let records = reading(&kinesis, &kinesis_stream::MemoryLeaseStore::new(), stream).await;
         let (stats, (lasting, mut told)) = (records.stats_handle(), tokio::sync::mpsc::unbounded_channel());
-        let numbers = records.tolerant().split_each(payload::json_lines);
+        let numbers = records.split_each(payload::json_lines);
         let numbers =
             numbers.filter_map(move |item| future::ready(item.map_err(|error| lasting.send(error)).ok().map(Ok)));
         let running = tokio::spawn(async move { archive.write(numbers, two_files()).await });

@@ -65,7 +65,7 @@ async fn a_lost_answer_of_any_write_neither_loses_nor_repeats_a_record() {
     for lost in 1..=8 {
         let memory = MemoryLeaseStore::new();
         let store = LostAnswer::new(Arc::new(memory.clone()), lost);
-        let mut first = reading(&kinesis, store, quick()).await.tolerant();
+        let mut first = reading(&kinesis, store, quick()).await;
         for i in 0..3 {
             let delivery = item(&mut first).await.unwrap();
             assert_eq!(text(&delivery), i.to_string(), "with the answer of write {lost} lost");

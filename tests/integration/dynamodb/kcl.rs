@@ -274,7 +274,7 @@ async fn an_expired_shard_that_the_kcl_left_unread_fails_only_one_run() {
         let mut job = reading(
             &kinesis,
             &store,
-            KinesisStream::new(STREAM).initial_position(KinesisPosition::horizon()).stop_at_tip(),
+            KinesisStream::reliable(STREAM).stop_at_tip(),
         )
         .await;
         let mut seen = Vec::new();

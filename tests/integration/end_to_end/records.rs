@@ -147,7 +147,7 @@ async fn a_deleted_stream_ends_its_subscription_after_one_error_that_says_so() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "deleted", 1).await;
     harness.put(stream, "key", "record").await;
-    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), quick(stream)).await.tolerant();
+    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), quick(stream)).await;
     subscription.next().await.unwrap().unwrap().ack();
     harness.delete_stream(stream).await;
     let error = subscription.next().await.unwrap().unwrap_err();

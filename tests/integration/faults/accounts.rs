@@ -94,8 +94,8 @@ async fn the_arn_of_a_stream_in_another_region_is_refused_before_any_call() {
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().region("eu-west-1");
     let broker = broker.connect().await.unwrap();
     kinesis.faults().clear();
-    let reading = broker.subscribe(KinesisStream::new(THEIRS)).await.unwrap_err();
-    let dead_letter = broker.subscribe(KinesisStream::new(STREAM).dead_letter(THEIRS)).await.unwrap_err();
+    let reading = broker.subscribe(KinesisStream::reliable(THEIRS)).await.unwrap_err();
+    let dead_letter = broker.subscribe(KinesisStream::reliable(STREAM).dead_letter(THEIRS)).await.unwrap_err();
     let publishing = broker.publisher().publish(THEIRS, Outgoing::new("key", "data")).await.unwrap_err();
     let publishing_all = broker.publisher().publish_all(THEIRS, [Outgoing::new("key", "data")]).await.remove(0);
     for error in [reading, dead_letter, publishing, publishing_all.unwrap_err().cause().clone()] {

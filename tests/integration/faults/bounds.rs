@@ -108,7 +108,7 @@ async fn settling_from_many_threads_in_every_way_while_shards_split_loses_no_rec
     let closer = subscription.closer();
     let seen = Arc::new(Mutex::new(BTreeSet::new()));
     let worked = Arc::clone(&seen);
-    let pipeline = subscription.tolerant().try_for_each_concurrent(64, move |delivery| {
+    let pipeline = subscription.try_for_each_concurrent(64, move |delivery| {
         let worked = Arc::clone(&worked);
         async move {
             let number: usize = text(&delivery).parse().unwrap();

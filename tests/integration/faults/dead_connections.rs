@@ -60,7 +60,7 @@ async fn publish(broker: &ConnectedKinesisBroker) {
 /// Whether a subscription gets a record that is put after its connections went silent.
 async fn reads_on(certificate: &Certificate, protocol: Protocol, stream: KinesisStream) -> bool {
     let (kinesis, front, broker) = connected(certificate, protocol).await;
-    let mut records = broker.subscribe(stream.lease_ttl(PATIENCE)).await.unwrap().tolerant();
+    let mut records = broker.subscribe(stream.lease_ttl(PATIENCE)).await.unwrap();
     records.next().await.unwrap().unwrap().ack();
     front.silence();
     let direct = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();

@@ -15,7 +15,7 @@ use crate::wire::{PATIENCE, eventually, quick, reading, records, rows, seal, tex
 async fn a_tolerant_pipeline_survives_an_outage_a_throttle_and_a_lost_lease() {
     let kinesis = kinesis(1).await;
     let store = MemoryLeaseStore::new();
-    let mut subscription = reading(&kinesis, &store, quick(STREAM)).await.tolerant();
+    let mut subscription = reading(&kinesis, &store, quick(STREAM)).await;
     let stats = subscription.get_ref().stats_handle();
     let mut next = async || -> Result<Delivery, KinesisError> {
         Ok(subscription.try_next().await?.expect("the stream has not ended"))
@@ -103,7 +103,7 @@ async fn a_replay_that_loses_its_lease_before_the_first_settlement_restarts_wher
     let held = records(&mut replay, 3).await;
     steal_lease(&store).await;
     noticed(&stats, held[0].epoch()).await;
-    let mut replay = replay.tolerant();
+    let mut replay = replay;
     let mut epoch = 0;
     for text in numbered(0..5) {
         let delivery = replay.try_next().await.unwrap().unwrap();

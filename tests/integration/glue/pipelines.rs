@@ -61,7 +61,7 @@ async fn decode(schemas: &GlueSchemas<()>, record: &GlueRecord) -> Result<u32, B
 }
 
 async fn consume(step: Step, records: Subscription, schemas: GlueSchemas<()>, stored: Arc<Mutex<Vec<u32>>>) {
-    let records = records.tolerant().decode_each(payload::glue);
+    let records = records.decode_each(payload::glue);
     match step {
         Step::Handle | Step::ParallelHandle => {
             let mut handle = records.handle(32, async move |record| {
@@ -113,7 +113,7 @@ async fn play(step: Step, trouble: Trouble, version: fn(u32) -> u32) -> Outcome 
         let payload = GlueRecord::new(id(version(number)), number.to_string()).encode();
         testing::delivery(payload).partition_key((number % 12).to_string())
     });
-    let stream = KinesisStream::new("quakes").max_attempts(5).dead_letter("quakes-dead").pause_on_outage();
+    let stream = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead");
     let (records, verdicts) = testing::subscription(records).stream(stream.remember_acks()).await;
     let stats = records.stats_handle();
     let stored = Arc::default();

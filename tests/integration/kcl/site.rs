@@ -130,8 +130,7 @@ impl Site {
 
     /// This library's subscription on the table of the KCL.
     pub(crate) async fn subscribe(&self, change: impl FnOnce(KinesisStream) -> KinesisStream) -> Subscription {
-        let stream = KinesisStream::new(self.name.as_str())
-            .deaggregate()
+        let stream = KinesisStream::reliable(self.name.as_str())
             .poll_interval(Duration::from_millis(50))
             .reads_per_second(100)
             .renew_interval(Duration::from_millis(500))

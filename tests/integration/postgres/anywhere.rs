@@ -157,10 +157,10 @@ async fn a_consumer_survives_a_crash_of_the_server() {
     kinesis.create_stream("stream", 1).await;
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.lease_store(store.clone()).connect().await.unwrap();
-    let stream = KinesisStream::new("stream").initial_position(KinesisPosition::horizon());
+    let stream = KinesisStream::reliable("stream");
     // Longer than the outage, also on a busy machine: then no record comes twice.
     let stream = stream.lease_ttl(2 * PATIENCE);
-    let mut records = broker.subscribe(stream).await.unwrap().tolerant();
+    let mut records = broker.subscribe(stream).await.unwrap();
     kinesis.put("stream", "key", "before").await;
     assert_eq!(next(&mut records).await, "before");
 

@@ -130,7 +130,7 @@ async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
 async fn resumed(site: Site, shards: Shards) -> Vec<RecordId> {
     let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
     let (_server, broker) = fixed_stream::start(shards, site.store).await;
-    let records = broker.subscribe(sink.resume(KinesisStream::new("stream").stop_at_tip())).await.unwrap();
+    let records = broker.subscribe(sink.resume(KinesisStream::reliable("stream").stop_at_tip())).await.unwrap();
     let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let written = Mutex::new(Vec::new());
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |_, rows| {

@@ -157,7 +157,7 @@ impl Running {
 }
 
 pub(super) fn numbers(records: Subscription) -> impl Stream<Item = Result<Number, KinesisError>> {
-    records.tolerant().decode_each(payload::json)
+    records.decode_each(payload::json)
 }
 
 pub(super) async fn insert(table: &str, transaction: &Transaction<'_>, rows: &[Number]) -> anyhow::Result<()> {

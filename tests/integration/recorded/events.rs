@@ -156,7 +156,7 @@ async fn the_warning_of_throttled_reads_names_kms() {
         response(400, "application/x-amz-json-1.1", body.into())
     };
     let in_stream: fn() -> HttpResponse = || sending(iter::once(exception("KMSThrottlingException")), &Arc::default());
-    let polled = KinesisStream::new("s");
+    let polled = KinesisStream::reliable("s");
     let pushed = polled.clone().fan_out(FanOut::registered("alerts"));
     let mut warnings = Vec::new();
     for (stream, throttle) in [(polled, refusal), (pushed.clone(), refusal), (pushed, in_stream)] {

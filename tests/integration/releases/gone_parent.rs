@@ -123,7 +123,7 @@ fn record(shard: usize, number: u64) -> Value {
 pub(crate) async fn check(store: impl LeaseStore, file: &str) {
     let store: Arc<dyn LeaseStore> = Arc::new(store);
     let position = json::<BTreeMap<String, SinkPosition>>(RELEASE, "sink-positions.json").remove(file).unwrap();
-    let job = |name| KinesisStream::new(name).stop_at_tip();
+    let job = |name| KinesisStream::reliable(name).stop_at_tip();
     let with_sink = job("once").resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>((shard.as_str() == position.shard().as_str()).then(|| position.clone())))
     });

@@ -156,7 +156,7 @@ pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
 pub(crate) async fn check(store: impl LeaseStore, file: &str) {
     let store: Arc<dyn LeaseStore> = Arc::new(store);
     let position = json::<BTreeMap<String, SinkPosition>>(RELEASE, "sink-positions.json").remove(file).unwrap();
-    let job = |name| KinesisStream::new(name).stop_at_tip();
+    let job = |name| KinesisStream::reliable(name).stop_at_tip();
     let with_sink = job("stream").resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>((shard.as_str() == position.shard().as_str()).then(|| position.clone())))
     });
@@ -165,10 +165,10 @@ pub(crate) async fn check(store: impl LeaseStore, file: &str) {
         ("few", "dense", 300, job("dense").remember_acks(), vec![3, 4, 104, 3_990]),
         ("cut", "dense", 300, job("dense").remember_acks(), (2..2_856).step_by(2).chain(2_856..=4_000).collect()),
         ("first", "stream", 300, job("stream").remember_acks(), [1, 4].into_iter().chain(7..=20).collect()),
-        ("parts", "packed", 300, job("packed").remember_acks().deaggregate(), vec![22, 30, 34, 51, 63, 64]),
+        ("parts", "packed", 300, job("packed").remember_acks(), vec![22, 30, 34, 51, 63, 64]),
         ("own-parts", "packed", 300, job("packed").remember_acks().discard_foreign_hash_keys(), vec![20, 52]),
         ("job", "stream", RETENTION + 63, job("stream"), (7..=20).collect()),
-        ("range", "stream", RETENTION + 63, KinesisStream::new("stream").stop_at(stop), Vec::new()),
+        ("range", "stream", RETENTION + 63, KinesisStream::reliable("stream").stop_at(stop), Vec::new()),
         ("own", "stream", RETENTION + 63, with_sink, (7..=20).collect()),
     ];
     let runs = consumers.map(|(consumer, name, minute, stream, expected)| {

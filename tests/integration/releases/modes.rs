@@ -21,12 +21,12 @@ const MINUTE: u64 = 120;
 /// Runs each consumer on these leases.
 pub(crate) async fn check(store: impl LeaseStore) {
     let store: Arc<dyn LeaseStore> = Arc::new(store);
-    let job = |name| KinesisStream::new(name).stop_at_tip();
+    let job = |name| KinesisStream::reliable(name).stop_at_tip();
     let unacked = [[0, 2], [0, 5], [0, 7], [0, 8], [1, 1]];
     let consumers = [
         ("began", job(STREAM).initial_position(KinesisPosition::latest()), [[0, 7], [0, 8], [1, 2], [1, 3], [1, 4]]),
         ("records", job(STREAM).remember_acks(), unacked),
-        ("user-records", job(STREAM).remember_acks().deaggregate(), unacked),
+        ("user-records", job(STREAM).remember_acks(), unacked),
     ];
     let now = Duration::from_secs(CREATED) + Duration::from_mins(MINUTE);
     for (consumer, stream, expected) in consumers {
@@ -36,7 +36,7 @@ pub(crate) async fn check(store: impl LeaseStore) {
         assert_eq!(records, expected, "{consumer}");
     }
     let answer = |op, request: &Value| Ok(Served { name: "packed", minute: MINUTE }.answer(op, request));
-    let parts = Box::pin(delivered::<u32>(now, answer, store, "parts", job("packed").remember_acks().deaggregate()));
+    let parts = Box::pin(delivered::<u32>(now, answer, store, "parts", job("packed").remember_acks()));
     assert_eq!(parts.await, [12, 30, 34, 63]);
 }
 

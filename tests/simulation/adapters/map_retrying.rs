@@ -24,7 +24,7 @@ use crate::{
 
 /// Five attempts, dead letters, and the guards against outages and runs of rejections.
 fn example() -> KinesisStream {
-    horizon().max_attempts(5).pause_on_outage().dead_letter("dead").stop_after_rejections(100)
+    horizon().max_attempts(5).dead_letter("dead").stop_after_rejections(100)
 }
 
 pub(super) fn reasons(harness: &Harness) -> Vec<String> {

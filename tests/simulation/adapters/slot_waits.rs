@@ -44,7 +44,7 @@ async fn check(event: Event) {
                 sleep(seconds(1)).await;
                 Ok::<_, Infallible>(())
             };
-            records.close_on(sleep(seconds(220))).tolerant().handle(slots, write).timeout(seconds(2)).await.unwrap();
+            records.close_on(sleep(seconds(220))).handle(slots, write).timeout(seconds(2)).await.unwrap();
         };
         let me = harness.instance("me");
         let records = me.subscribe(horizon()).await;

@@ -47,7 +47,7 @@ pub(super) fn run(world: Arc<World>) -> LocalBoxFuture<'static, Result<(), Kines
             Sink::BufferByKey(n) => flow(world, horizon()).await.buffer_by_key(n, settle).try_collect().await,
             Sink::BufferByShard(n) => flow(world, horizon()).await.buffer_by_shard(n, settle).try_collect().await,
             Sink::Process { n, size } if world.scene.steps.is_empty() => {
-                subscribe(world, horizon()).await.tolerant().batches_by_shard(size)?.process(n, write_batch).await
+                subscribe(world, horizon()).await.batches_by_shard(size)?.process(n, write_batch).await
             }
             Sink::Process { n, size } => batches(world, size).await.process(n, write_batch).await,
             Sink::InOrder { n, size } => batches(world, size).await.process(n, write_batch).in_order().await,
@@ -87,7 +87,7 @@ async fn batches(world: &Arc<World>, size: usize) -> Batches<Flow> {
 
 /// A subscription with the steps of the scene.
 async fn flow(world: &Arc<World>, stream: KinesisStream) -> Flow {
-    let source = subscribe(world, stream).await.tolerant().boxed();
+    let source = subscribe(world, stream).await.boxed();
     world.scene.steps.iter().fold(source, |flow, step| apply(Arc::clone(world), flow, *step))
 }
 

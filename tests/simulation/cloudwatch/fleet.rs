@@ -50,7 +50,7 @@ struct Fleet {
 }
 
 fn stream() -> KinesisStream {
-    horizon().poll_interval(seconds(2)).max_attempts(5).dead_letter("dead").pause_on_outage()
+    horizon().poll_interval(seconds(2)).max_attempts(5).dead_letter("dead")
 }
 
 impl Fleet {
@@ -62,7 +62,7 @@ impl Fleet {
         self.members.push(Member { instance, broker, sink: Arc::clone(&sink) });
         let handled = Arc::clone(&self.handled);
         tokio::spawn(
-            async move { subscription.tolerant().handle(1, async move |_| write(&sink, &handled).await).await },
+            async move { subscription.handle(1, async move |_| write(&sink, &handled).await).await },
         );
     }
 

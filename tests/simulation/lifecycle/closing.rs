@@ -312,7 +312,7 @@ async fn a_subscription_closes_when_its_signal_completes() {
     harness.kinesis.put("a", 2);
     let subscription = harness.instance("me").subscribe(horizon()).await;
     let closer = subscription.closer();
-    let handled = subscription.close_on(sleep(seconds(5))).tolerant().try_fold(0, async |count, record| {
+    let handled = subscription.close_on(sleep(seconds(5))).try_fold(0, async |count, record| {
         sleep(seconds(4)).await;
         record.commit().await.map(|_| count + 1)
     });
@@ -333,7 +333,7 @@ async fn the_signal_is_dropped_if_the_subscription_ends_before_it() {
         let _held = held;
         pending::<()>().await;
     };
-    let mut subscription = subscription.tolerant().close_on(signal);
+    let mut subscription = subscription.close_on(signal);
     assert!(timeout(seconds(5), subscription.next()).await.unwrap().is_none());
     assert!(timeout(seconds(5), &mut dropped).await.unwrap().is_err());
 }

@@ -63,7 +63,7 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
     for what in sampled(2, ["reads", "listings"].into_iter().chain(of_the_store)) {
         let harness = Harness::new(&["a", "b"]);
         let me = harness.instance("me");
-        let mut tolerant = me.subscribe(latest()).await.tolerant();
+        let mut tolerant = me.subscribe(latest()).await;
         sleep(seconds(1)).await;
         let logs = CapturedLogs::new();
         deny(&me, what);
@@ -87,7 +87,7 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
 async fn the_patience_is_a_setting() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut tolerant = me.subscribe(latest().patience(seconds(10))).await.tolerant();
+    let mut tolerant = me.subscribe(latest().patience(seconds(10))).await;
     deny(&me, "listings");
     assert_eq!(lasting(&harness, &mut tolerant, 35).await, [20, 30]);
 }
@@ -97,7 +97,7 @@ async fn the_patience_is_a_setting() {
 async fn an_outage_never_becomes_a_lasting_error_and_shows_in_stats() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut tolerant = me.subscribe(latest()).await.tolerant();
+    let mut tolerant = me.subscribe(latest()).await;
     me.table.fail(Rule::everything());
     assert_eq!(lasting(&harness, &mut tolerant, 300).await, [0; 0]);
     let failing = tolerant.get_ref().stats().failing;
@@ -118,7 +118,7 @@ async fn a_loss_is_logged_as_an_error_counted_and_dropped_by_a_tolerant_stream()
     harness.kinesis.recreate(&["a"]);
     harness.kinesis.put("a", 1);
     let logs = CapturedLogs::new();
-    let mut tolerant = me.subscribe(horizon()).await.tolerant();
+    let mut tolerant = me.subscribe(horizon()).await;
     assert_eq!(tolerant.next().await.unwrap().unwrap().sequence_number().as_str(), "a'0");
     sleep(seconds(7)).await;
     let stats = tolerant.get_ref().stats();

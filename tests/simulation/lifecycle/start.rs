@@ -152,7 +152,7 @@ async fn a_lease_store_for_one_stream_accepts_its_arn() {
     let me = harness.instance("me");
     let one_stream = StoreError::new("another table is needed").with_kind(StoreErrorKind::Unusable);
     me.table.script.plan(Rule::on(TableOp::Leases).after(1).times(1), Fault::Fail(one_stream));
-    let by_arn = KinesisStream::new("arn:aws:kinesis:us-east-1:000000000000:stream/s");
+    let by_arn = KinesisStream::reliable("arn:aws:kinesis:us-east-1:000000000000:stream/s");
     drop(start::start(me.context(by_arn)).await.unwrap());
 }
 
@@ -166,7 +166,7 @@ async fn the_arn_of_a_stream_that_was_read_under_its_name_is_refused_also_if_the
     subscription.close().await;
     let me = harness.instance("me");
     me.table.fail(Rule::on(TableOp::Leases).times(3));
-    let by_arn = KinesisStream::new("arn:aws:kinesis:us-east-1:000000000000:stream/s");
+    let by_arn = KinesisStream::reliable("arn:aws:kinesis:us-east-1:000000000000:stream/s");
     let error = start::start(me.context(by_arn)).await.expect_err("subscribe fails");
     assert!(matches!(error, KinesisError::Invalid { what: "stream ARN", .. }), "{error}");
 }

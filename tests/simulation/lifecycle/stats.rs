@@ -115,7 +115,7 @@ async fn a_tolerant_pipeline_survives_a_failure_a_throttle_and_a_lost_lease() {
     let subscription = me.subscribe(latest()).await;
     let closer = subscription.closer();
     let pipeline = tokio::spawn(
-        subscription.tolerant().try_fold(0, async |sum, delivery| delivery.commit().await.map(|_| sum + 1)),
+        subscription.try_fold(0, async |sum, delivery| delivery.commit().await.map(|_| sum + 1)),
     );
     for n in 0..40 {
         harness.kinesis.put("a", 1);

@@ -208,17 +208,17 @@ pub(crate) async fn beside_another(
     (subscription, others)
 }
 
-/// The harness's stream, from the tip.
+/// Like [`horizon`], but from the tip.
 pub(crate) fn latest() -> KinesisStream {
-    KinesisStream::new(STREAM).initial_position(KinesisPosition::latest())
+    horizon().initial_position(KinesisPosition::latest())
 }
 
-/// The harness's stream, from its oldest record for a new consumer.
+/// The harness's stream with all its errors, so that a test fails at an error that it does not expect.
 pub(crate) fn horizon() -> KinesisStream {
-    latest().initial_position(KinesisPosition::horizon())
+    reliable().yield_handled_errors()
 }
 
-/// The harness's stream, with the defaults of `reliable`.
+/// The harness's stream, with the default settings.
 pub(crate) fn reliable() -> KinesisStream {
     KinesisStream::reliable(STREAM)
 }

@@ -39,7 +39,7 @@ fn with_stream(subscription: Subscription) -> Items {
 /// resumes.
 async fn mix_two_streams(resumes_both: bool) {
     let (one, other, bucket) = (Harness::new(&["a"]), Harness::new(&["a"]), Bucket::default());
-    let second = || KinesisStream::new("t").initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let second = || KinesisStream::reliable("t").stop_at_tip();
     one.kinesis.put("a", 10);
     other.kinesis.put("a", 100);
     let archive = bucket.archive();

@@ -99,7 +99,7 @@ async fn archive(me: &Instance, stream: KinesisStream, files: Files<Bytes, Blank
     let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
     let records = me.subscribe(archive.resume(stream)).await;
     store.config_mut(|config| config.wait_put_per_call = delay);
-    (records.stats_handle(), async move { archive.write(records.tolerant(), files).await }.boxed_local())
+    (records.stats_handle(), async move { archive.write(records, files).await }.boxed_local())
 }
 
 /// The pipeline of the example `postgres`, with inserts that take this long.
@@ -108,7 +108,7 @@ async fn database(me: &Instance, delay: Duration) -> Pipeline {
     let records = me.subscribe(sink.resume(horizon())).await;
     let stats = records.stats_handle();
     let written = async move {
-        let items = records.tolerant().map_retrying(64, async |_| Ok::<_, KinesisError>(()));
+        let items = records.map_retrying(64, async |_| Ok::<_, KinesisError>(()));
         sink.write(items, async move |_, _| sleep(delay).map(Ok).await).await
     };
     (stats, written.boxed_local())
@@ -118,7 +118,7 @@ async fn database(me: &Instance, delay: Duration) -> Pipeline {
 async fn quickstart(me: &Instance) -> Pipeline {
     let records = me.subscribe(horizon()).await;
     let stats = records.stats_handle();
-    let chunks = records.tolerant().map(ready).buffer_unordered(64).chunks_timeout(500, millis(50));
+    let chunks = records.map(ready).buffer_unordered(64).chunks_timeout(500, millis(50));
     let commit = async |chunk: Vec<_>| commit_all(chunk.into_iter().collect::<Result<Vec<_>, _>>()?).await.map(drop);
     (stats, chunks.map(Ok).try_for_each(commit).boxed_local())
 }
@@ -128,7 +128,7 @@ async fn batches(me: &Instance, delay: Duration) -> Pipeline {
     let records = me.subscribe(horizon()).await;
     let stats = records.stats_handle();
     let write = move |_| sleep(delay).map(|()| Ok::<_, KinesisError>(BatchFailures::none()));
-    (stats, async move { records.tolerant().batches_by_shard(1_000)?.process(8, write).await }.boxed_local())
+    (stats, async move { records.batches_by_shard(1_000)?.process(8, write).await }.boxed_local())
 }
 
 /// The most bytes that the library has counted.
@@ -191,7 +191,7 @@ async fn the_pages_of_stalled_shards_stay_near_the_bound_and_a_warning_says_why_
         let me = backlog(100, 300, 100_000);
         let records = me.subscribe(stream.max_in_flight(1)).await;
         let stats = records.stats_handle();
-        let keep_all = records.tolerant().try_collect::<Vec<_>>().map(|kept| kept.map(drop));
+        let keep_all = records.try_collect::<Vec<_>>().map(|kept| kept.map(drop));
         let peak = peak((stats, keep_all.boxed_local()), seconds(scaled(100, 280))).await;
         assert!(peak.unread <= 2 * BOUND + 4 * PAGE, "{peak:?}");
         assert_eq!(logs.with("reads wait for room").len(), warnings);
@@ -246,7 +246,7 @@ async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice
     let records = me.subscribe(horizon()).await;
     let (stats, large) = (records.stats_handle(), Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&large);
-    let consume = records.tolerant().try_for_each(move |record| {
+    let consume = records.try_for_each(move |record| {
         let count = Arc::clone(&count);
         async move {
             if record.payload().len() > 1_000 {
@@ -270,7 +270,7 @@ async fn records_that_become_larger_in_all_shards_at_once_take_at_most_twice_the
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).after(100), Fault::Delay(seconds(4)));
     let records = me.subscribe(horizon().max_in_flight(1_200)).await;
     let stats = records.stats_handle();
-    let keep_all = records.tolerant().try_collect::<Vec<_>>().map(|kept| kept.map(drop));
+    let keep_all = records.try_collect::<Vec<_>>().map(|kept| kept.map(drop));
     let peak = peak((stats, keep_all.boxed_local()), seconds(10)).await;
     assert!((BOUND..2 * BOUND).contains(&peak.unread), "{peak:?}");
 }
@@ -371,7 +371,7 @@ async fn database_without_steps(me: &Instance, delay: Duration) -> Pipeline {
     let sink = DatabaseSink::new(Sink::default());
     let records = me.subscribe(sink.resume(horizon())).await;
     let stats = records.stats_handle();
-    let written = async move { sink.write(records.tolerant(), async move |_, _| sleep(delay).map(Ok).await).await };
+    let written = async move { sink.write(records, async move |_, _| sleep(delay).map(Ok).await).await };
     (stats, written.boxed_local())
 }
 
@@ -379,7 +379,7 @@ async fn batches_of_usual_reads(me: &Instance, delay: Duration) -> Pipeline {
     let records = me.subscribe(horizon()).await;
     let stats = records.stats_handle();
     let write = move |_| sleep(delay).map(Ok::<_, KinesisError>);
-    (stats, async move { records.tolerant().batches(1_000)?.keep_read_limit().process(8, write).await }.boxed_local())
+    (stats, async move { records.batches(1_000)?.keep_read_limit().process(8, write).await }.boxed_local())
 }
 
 /// The archive, on a store on which each call of a commit takes this long.
@@ -392,7 +392,7 @@ async fn archive_with_calls_of(me: &Instance, time: Duration) -> Pipeline {
         config.wait_get_per_call = time;
         config.wait_delete_per_call = time;
     });
-    (records.stats_handle(), async move { archive.write(records.tolerant(), files()).await }.boxed_local())
+    (records.stats_handle(), async move { archive.write(records, files()).await }.boxed_local())
 }
 
 // B10
@@ -410,7 +410,7 @@ async fn shards_that_wait_for_their_turn_all_get_it_although_others_hang_and_a_q
     me.service.apply_quotas();
     let records = me.subscribe(horizon()).await;
     let stats = records.stats_handle();
-    let written = records.tolerant().batches(1_000).unwrap().keep_read_limit().process(32, async |batch| {
+    let written = records.batches(1_000).unwrap().keep_read_limit().process(32, async |batch| {
         let hangs = ("0001-".."0021-").contains(&batch.deliveries()[0].shard().as_str());
         sleep(if hangs { seconds(3_600) } else { millis(200) }).await;
         Ok::<_, KinesisError>(())
@@ -439,7 +439,7 @@ async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(300).always().lasts(seconds(12)), FailureKind::Throttled);
     let records = me.subscribe(horizon().max_buffered_bytes(20 * MIB)).await;
     let write = |_| sleep(seconds(1)).map(Ok::<_, KinesisError>);
-    during(records.tolerant().batches(1_000).unwrap().keep_read_limit().process(8, write), sleep(seconds(90))).await;
+    during(records.batches(1_000).unwrap().keep_read_limit().process(8, write), sleep(seconds(90))).await;
     assert_eq!(logs.with("no answer for long"), [""; 0]);
 }
 
@@ -472,6 +472,6 @@ async fn the_first_start_of_an_archive_lists_a_few_entries_for_each_shard() {
     let (me, store) = (backlog(400, 0, 0), Arc::new(CountedListings::default()));
     let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
     let records = me.subscribe(archive.resume(latest())).await;
-    during(archive.write(records.tolerant(), files()), sleep(seconds(10))).await;
+    during(archive.write(records, files()), sleep(seconds(10))).await;
     assert!(store.entries() <= 400 * 30, "{}", store.entries());
 }

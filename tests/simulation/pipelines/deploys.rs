@@ -181,7 +181,7 @@ impl Deploy {
 }
 
 fn as_in_the_readme() -> KinesisStream {
-    horizon().deaggregate().max_attempts(5).dead_letter("dead").pause_on_outage()
+    horizon().max_attempts(5).dead_letter("dead")
 }
 
 // A17
@@ -221,7 +221,7 @@ const LATE: Deploy =
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn leftovers_that_fail_again_neither_delay_nor_stop_a_busy_shard() {
-    let old = horizon().deaggregate().remember_acks();
+    let old = horizon().remember_acks();
     let new = as_in_the_readme().remember_acks();
     LATE.play(old.clone(), new, 3).await;
     LATE.play(old.clone(), old.max_attempts(5).dead_letter("dead").stop_after_rejections(20), 30).await;

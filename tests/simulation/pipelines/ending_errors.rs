@@ -38,7 +38,7 @@ async fn aggregates_wait_through_any_number_of_restarts_for_a_program_that_unpac
         let error = to_end(records.handle(32, succeed)).await.unwrap_err().to_string();
         assert!(error.contains("deaggregate()") && !error.contains(NOT_AGAIN), "{error}");
     }
-    let records = harness.instance("me").subscribe(horizon().deaggregate().stop_at_tip()).await;
+    let records = harness.instance("me").subscribe(horizon().stop_at_tip()).await;
     let count = async |_: &Delivery| {
         *lock(&handled) += 1;
         Ok::<_, Infallible>(())

@@ -62,7 +62,7 @@ async fn an_outage_that_begins_amid_a_burst_costs_no_dead_letter_and_is_logged()
         for key in 0..150 {
             harness.kinesis.put_keyed("a", &key.to_string(), "quake".into());
         }
-        let items = items(harness.instance("me").subscribe(limited().pause_on_outage().stop_at_tip()).await);
+        let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
         let settle = async |item: Item| {
             match downstream.call(&item).await {
                 Ok(()) => item.ack(),
@@ -102,7 +102,7 @@ async fn the_acks_of_a_slow_sink_do_not_show_that_the_lookup_before_it_works() {
     let harness = Harness::new(&["a"]);
     let lookup = Downstream::new(&harness);
     harness.kinesis.put("a", 105);
-    let items = items(harness.instance("me").subscribe(limited().pause_on_outage().stop_at_tip()).await);
+    let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
     let found = items.map_retrying(128, async |item| lookup.call(item).await);
     let write = async |_: &Delivery<()>| {
         sleep(millis(300)).await;
@@ -136,7 +136,7 @@ async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_su
     for is_keyed in [false, true] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", &"klmnopqrst".repeat(20));
-        let items = items(harness.instance("me").subscribe(limited().pause_on_outage().stop_at_tip()).await);
+        let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
         let write = async |item: &Item| {
             sleep(millis(50)).await;
             if index(item) == 50 { Err("poison") } else { Ok(()) }
@@ -163,7 +163,7 @@ async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_su
 async fn the_parts_that_one_handle_takes_do_not_show_that_another_works() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 300);
-    let parts = split(items(harness.instance("me").subscribe(limited().pause_on_outage()).await), 2);
+    let parts = split(items(harness.instance("me").subscribe(limited()).await), 2);
     let (sender, second_parts) = mpsc::unbounded();
     let first_parts = parts.try_filter_map(async |part| {
         if part.payload().ends_with('0') {
@@ -254,7 +254,7 @@ async fn a_record_that_always_times_out_gets_its_letter_and_nothing_blames_the_d
 #[tokio::test(start_paused = true)]
 async fn a_record_whose_parts_fail_in_two_functions_is_given_up() {
     let harness = Harness::new(&["a"]);
-    let parts = split(items(harness.instance("me").subscribe(limited().pause_on_outage()).await), 3);
+    let parts = split(items(harness.instance("me").subscribe(limited()).await), 3);
     let parts = take_out(parts, |part| part.payload() == "a5/1", Item::nack);
     let write = async |batch: Arc<Batch<String>>| {
         Ok::<_, Infallible>(Vec::from_iter(batch.payloads().position(|part| part == "a5/0")))
@@ -267,7 +267,7 @@ async fn a_record_whose_parts_fail_in_two_functions_is_given_up() {
 #[tokio::test(start_paused = true)]
 async fn a_poison_record_is_given_up_although_each_chunk_gets_a_new_step() {
     let harness = Harness::new(&["a"]);
-    let items = items(harness.instance("me").subscribe(limited().pause_on_outage()).await);
+    let items = items(harness.instance("me").subscribe(limited()).await);
     let write =
         async |batch: Arc<Batch<String>>| if batch.iter().any(|it| index(it) == 5) { Err("bad") } else { Ok(()) };
     let chunks = items.ready_chunks(100).map(Ok);

@@ -67,7 +67,7 @@ async fn the_end_of_a_bounded_read_closes_no_fold_of_another_stream() {
     one.kinesis.put("a", 3);
     other.kinesis.put("a", 5);
     let bounded = one.instance("me").subscribe(horizon().stop_at_tip()).await;
-    let endless = KinesisStream::new("t").initial_position(KinesisPosition::horizon());
+    let endless = KinesisStream::reliable("t");
     let endless = other.instance("me").subscribe(endless).await;
     // A record that is still unsettled makes the bounded read ask for a flush.
     let bounded = look_up(items(bounded), 8, |item| seconds(if index(item) == 2 { 2 } else { 0 }));

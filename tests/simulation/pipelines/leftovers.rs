@@ -16,7 +16,7 @@ use crate::{
 };
 
 fn as_in_the_readme() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead").pause_on_outage().remember_acks()
+    horizon().max_attempts(5).dead_letter("dead").remember_acks()
 }
 
 fn index(delivery: &Delivery) -> usize {
@@ -59,7 +59,7 @@ async fn a_poison_leftover_delays_the_children_and_the_end_of_a_job_by_seconds()
 #[tokio::test(start_paused = true)]
 async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list() {
     let mut times = Vec::new();
-    for stream in [horizon().max_attempts(5).dead_letter("dead").pause_on_outage(), as_in_the_readme()] {
+    for stream in [horizon().max_attempts(5).dead_letter("dead"), as_in_the_readme()] {
         let harness = deployed(60, |index| index % 10 == 0).await;
         let write = async |delivery: &Delivery| if index(delivery).is_multiple_of(10) { Err("bad") } else { Ok(()) };
         let records = harness.instance("new").subscribe(stream.stop_at_tip()).await;
@@ -140,7 +140,7 @@ async fn no_key_ends_with_an_older_value_after_its_dead_letter_was_denied() {
                 Ok(())
             };
             let records = harness.instance(owner).subscribe(stream).await.close_on(sleep(seconds(20)));
-            let handled = records.tolerant().handle(32, write);
+            let handled = records.handle(32, write);
             if owner == "new" || was_ordered { handled.in_key_order().await } else { handled.await }.unwrap();
         }
         assert_eq!(values.take().into_values().collect::<Vec<_>>(), [3, 4, 5], "ordered: {was_ordered}");

@@ -189,7 +189,7 @@ async fn play(mut rng: Rng) {
         written: Mutex::default(),
     };
     let stream = horizon().max_attempts(plan.max_attempts).dead_letter("dead");
-    let stream = if plan.pauses_on_outage { stream.pause_on_outage() } else { stream };
+    let stream = if plan.pauses_on_outage { stream } else { stream };
     let items = items(harness.instance("me").subscribe(stream).await);
     let due = during(downstream.pipeline(items), traffic(&harness, &mut rng)).await;
     let bad = plan.bad.keys().cloned().collect::<BTreeSet<_>>();

@@ -250,7 +250,7 @@ fn all_but(is_bad: IsBad) -> Vec<String> {
 async fn a_record_that_makes_a_function_panic_costs_one_dead_letter() {
     let (logs, is_bad) = (CapturedLogs::new(), |index| index == 50);
     for function in FUNCTIONS {
-        for stream in [limited(), limited().pause_on_outage().ack_on_drop()] {
+        for stream in [limited(), limited().ack_on_drop()] {
             let (backfill, named) = (Backfill::new(), logs.with("sequence_number=a50").len());
             let ended = backfill.run(function, stream, is_bad).await;
             assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
@@ -282,7 +282,7 @@ async fn many_panics_before_the_first_slow_success_do_not_end_the_program() {
 async fn a_process_whose_good_calls_take_8_s_is_not_broken() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 600);
-    let items = items(harness.instance("me").subscribe(limited().pause_on_outage()).await);
+    let items = items(harness.instance("me").subscribe(limited()).await);
     let handled = items.handle(32, async |item| {
         sleep(millis(20)).await;
         check(|index| index % 3 == 0, item.payload());

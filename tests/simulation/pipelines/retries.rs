@@ -150,7 +150,7 @@ fn lines(text: &Bytes) -> Result<Vec<String>, std::str::Utf8Error> {
 #[tokio::test(start_paused = true)]
 async fn process_writes_what_precedes_a_record_that_ends_the_pipeline() {
     let (harness, mut rows) = (with_malformed_record(), Vec::new());
-    let logs = harness.instance("me").subscribe(horizon()).await.tolerant();
+    let logs = harness.instance("me").subscribe(horizon()).await;
     let lines = logs.split_each(lines).filter_acking(|line| !line.payload().starts_with("DEBUG"));
     let batches = lines.batches(500).unwrap().max_weight(1 << 20, |line| line.payload().len());
     let process = batches.group_by(100, |line| line.partition_key().map(String::from)).process(8, |batch| {
@@ -166,7 +166,7 @@ async fn process_writes_what_precedes_a_record_that_ends_the_pipeline() {
 async fn the_archive_commits_what_precedes_a_record_that_ends_the_pipeline() {
     let (harness, bucket) = (with_malformed_record(), Bucket::default());
     let archive = bucket.archive();
-    let logs = harness.instance("me").subscribe(archive.resume(horizon())).await.tolerant();
+    let logs = harness.instance("me").subscribe(archive.resume(horizon())).await;
     let class = to_end(archive.write(logs.split_each(lines), files(60))).await.unwrap_err().class();
     assert_eq!((class, tally(&bucket.rows().await, &range("a", 0..100))), (ErrorClass::Record, EACH_ONCE));
 }

@@ -13,7 +13,7 @@ use crate::{
 
 async fn job(harness: &Harness, table: &Sink, stream: &str, from: KinesisPosition) -> Result<(), KinesisError> {
     let table = Transactions::on(table);
-    let stream = table.resumes(KinesisStream::new(stream).initial_position(from).stop_at_tip());
+    let stream = table.resumes(KinesisStream::reliable(stream).initial_position(from).stop_at_tip());
     let subscription = harness.instance("me").subscribe_in_memory(stream, &MemoryLeaseStore::new()).await;
     to_end(table.write(items(subscription), |_| Ok(()))).await
 }

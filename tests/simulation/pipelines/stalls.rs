@@ -142,7 +142,7 @@ async fn upload(items: Items) -> Result<(), KinesisError> {
 #[tokio::test(start_paused = true)]
 async fn a_young_breaker_does_not_hide_a_fold_that_always_fails() {
     let harness = Harness::new(&["a", "b"]);
-    let (items, stats) = subscribe(&harness, &["a"], 20, horizon().pause_on_outage()).await;
+    let (items, stats) = subscribe(&harness, &["a"], 20, horizon()).await;
     let script = join(produce(&harness, "b", 1_100, seconds(1)), health_for(110, &stats));
     let ((), samples) = during(upload(items), script).await;
     assert_eq!(samples[11..].iter().find(|health| !health.contains("shard a: the upload failed")), None);
@@ -356,7 +356,7 @@ async fn a_second_outage_with_another_cause_is_logged_in_full() {
 async fn only_an_inferred_outage_names_bad_records_as_its_other_cause() {
     for is_inferred in [true, false] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-        let stream = horizon().max_attempts(5).dead_letter("dead").pause_on_outage();
+        let stream = horizon().max_attempts(5).dead_letter("dead");
         let (items, stats) = subscribe(&harness, &["a"], 12, stream).await;
         let error =
             || if is_inferred { anyhow::anyhow!("refused") } else { HandlerError::unavailable("refused").into() };

@@ -270,7 +270,7 @@ async fn a_start_that_ends_at_an_aggregated_record_skips_nothing() {
         };
         let failed = target.serve(&harness, latest(), arrive, plain).await;
         assert!(matches!(failed, Err(KinesisError::AggregatedRecord { .. })), "{kind}: {failed:?}");
-        target.serve(&harness, latest().deaggregate(), || (), plain).await.unwrap();
+        target.serve(&harness, latest(), || (), plain).await.unwrap();
         assert_eq!(target.tally(&[range("a", 5..10)]).await, EACH_ONCE, "{kind}");
     }
 }
@@ -433,7 +433,7 @@ async fn at_least_once() -> Harness {
     harness.kinesis.split("a", ["b", "c"]);
     harness.kinesis.put("b", 10);
     harness.kinesis.put_aggregate("b", 3);
-    let mut subscription = harness.instance("old").subscribe(horizon().deaggregate()).await;
+    let mut subscription = harness.instance("old").subscribe(horizon()).await;
     (&mut subscription).take(21).map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
     subscription.close().await;
     sleep(millis(1)).await;
@@ -452,7 +452,7 @@ async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
                 item.map(|name| format!("{name}:{sub}"))
             };
             let steps = |items: Items| items.map_ok(with_sub_sequence).boxed();
-            let adopting = || stream().deaggregate().adopt_checkpoints();
+            let adopting = || stream().adopt_checkpoints();
             // The sink keeps what it has adopted, also if no row follows and the setting or the leases are gone.
             let paused = |subscription: Subscription| {
                 subscription.pauser().pause();
@@ -460,7 +460,7 @@ async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
             };
             to_end(target.run(&harness, adopting(), paused)).await.unwrap();
             let later = if kind < 2 { forgetting(&harness) } else { harness };
-            target.serve(&later, stream().deaggregate(), || (), steps).await.unwrap();
+            target.serve(&later, stream(), || (), steps).await.unwrap();
             let expected = ["b10:1", "b10:2", "c0:0", "c1:0"].map(String::from).to_vec();
             assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {:?}", stream());
         }
@@ -474,12 +474,12 @@ async fn a_start_that_fails_without_the_setting_warns_and_leaves_the_checkpoints
         let (harness, logs) = (at_least_once().await, CapturedLogs::new());
         let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing")))).boxed();
         for _ in 0..2 {
-            target.serve(&harness, horizon().deaggregate(), || (), fail).await.unwrap_err();
+            target.serve(&harness, horizon(), || (), fail).await.unwrap_err();
         }
         assert_eq!(logs.with("`adopt_checkpoints`").len(), 2, "{kind}");
         harness.kinesis.put("c", 2);
         let of_others = |items: Items| items.filter_acking(|item| !item.payload().starts_with("b10")).boxed();
-        target.serve(&harness, horizon().deaggregate().adopt_checkpoints(), || (), of_others).await.unwrap();
+        target.serve(&harness, horizon().adopt_checkpoints(), || (), of_others).await.unwrap();
         assert_eq!(target.tally(&[range("c", 0..2)]).await, EACH_ONCE, "{kind}");
     }
 }

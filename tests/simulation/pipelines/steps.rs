@@ -37,7 +37,7 @@ pub(crate) fn items(subscription: Subscription) -> Items {
         let name = name(&record).to_owned();
         record.map(|_| name)
     };
-    subscription.tolerant().map_ok(named).boxed()
+    subscription.map_ok(named).boxed()
 }
 
 /// The place of an item's record in its shard.

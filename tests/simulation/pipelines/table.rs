@@ -163,7 +163,7 @@ async fn the_position_does_not_pass_a_rejected_record_before_its_dead_letter_is_
 #[tokio::test(start_paused = true)]
 async fn a_batch_has_a_position_for_each_stream_although_their_shards_have_one_id() {
     let (mut subscriptions, mut records) = (Vec::new(), Vec::new());
-    for stream in [horizon(), KinesisStream::new("t")] {
+    for stream in [horizon(), KinesisStream::reliable("t")] {
         let harness = Harness::new(&["a"]);
         let mut subscription = harness.instance("me").subscribe(stream).await;
         harness.kinesis.put("a", 1);

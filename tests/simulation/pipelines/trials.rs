@@ -15,7 +15,7 @@ use crate::{
 };
 
 async fn subscribe(harness: &Harness, table: &Transactions) -> Items {
-    let stream = horizon().max_attempts(5).dead_letter("dead").pause_on_outage();
+    let stream = horizon().max_attempts(5).dead_letter("dead");
     items(harness.instance("me").subscribe(table.resumes(stream)).await)
 }
 

@@ -26,7 +26,7 @@ fn at(seconds: i64) -> KinesisPosition {
 async fn replay(harness: &Harness, consumer: &str, stream: KinesisStream) -> (Vec<String>, Vec<String>) {
     let subscription = harness.instance(consumer).subscribe(stream.consumer(consumer)).await;
     let (closer, mut names) = (subscription.closer(), Vec::new());
-    let mut records = subscription.tolerant();
+    let mut records = subscription;
     while let Some(record) = records.try_next().await.unwrap() {
         names.push(name(&record).to_owned());
         record.ack();
@@ -144,7 +144,7 @@ async fn a_replay_waits_for_the_children_of_a_shard_whose_end_the_rows_show_befo
     harness.kinesis.hide("c");
     let me = harness.instance("me");
     me.table.script.plan(Rule::on(TableOp::Checkpoint).always(), Fault::DelayAnswer(seconds(3)));
-    let records = me.subscribe(horizon().list_interval(seconds(1)).stop_at(at(30))).await.tolerant();
+    let records = me.subscribe(horizon().list_interval(seconds(1)).stop_at(at(30))).await;
     let reading = records.map_ok(|record| (name(&record).to_owned(), record.ack()).0).try_collect::<Vec<_>>();
     let listing = async {
         while !harness.row("a").await.is_some_and(|row| row.is_ended()) {

@@ -30,7 +30,7 @@ async fn drain(subscription: &mut Subscription) -> Vec<String> {
 
 /// Like [`drain`], and passes over errors that resolve themselves.
 async fn drain_tolerantly(subscription: Subscription) -> Vec<String> {
-    names_of_all(subscription.tolerant()).await
+    names_of_all(subscription).await
 }
 
 async fn names_of_all(records: impl Stream<Item = Result<Delivery, KinesisError>>) -> Vec<String> {

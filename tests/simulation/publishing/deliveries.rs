@@ -107,7 +107,7 @@ async fn a_record_that_can_never_be_published_becomes_one_dead_letter_and_the_re
             let subscription =
                 harness.instance("me").subscribe(stream.clone().max_attempts(5).dead_letter("dead")).await;
             let closer = subscription.closer();
-            let records = subscription.tolerant().map_ok(move |delivery| match onwards(delivery) {
+            let records = subscription.map_ok(move |delivery| match onwards(delivery) {
                 (record, acker) if record.payload() == "a1" => (Outgoing::new(key, "x"), acker),
                 good => good,
             });

@@ -181,7 +181,7 @@ async fn records_wait_while_their_lease_has_expired_and_continue_once_it_is_rene
     let target = target_down(0..0);
     let instance = harness.instance("me");
     let subscription = instance.subscribe(horizon()).await;
-    let run = tokio::spawn(relay(subscription.tolerant(), 5, sink(&target, to().delivery_timeout(seconds(10)))));
+    let run = tokio::spawn(relay(subscription, 5, sink(&target, to().delivery_timeout(seconds(10)))));
     sleep(seconds(2)).await;
     instance.table.script.plan_first(Rule::everything(), Fault::Hang);
     sleep(seconds(11)).await;
@@ -214,7 +214,7 @@ async fn a_stopped_relay_keeps_sending_if_no_start_will_resume_at_its_checkpoint
         let subscription = if is_in_memory {
             in_memory(&harness, &MemoryLeaseStore::new(), "me").await
         } else {
-            harness.instance("me").subscribe(KinesisStream::new("s").start_at(KinesisPosition::horizon())).await
+            harness.instance("me").subscribe(KinesisStream::reliable("s").start_at(KinesisPosition::horizon())).await
         };
         let closer = subscription.closer();
         let run = tokio::spawn(relay(subscription, 5, sink(&target, to())));
@@ -370,7 +370,7 @@ async fn a_reader_that_skips_the_records_of_a_cancelled_relay_does_not_end_it() 
     let subscription = harness.instance("me").subscribe(horizon()).await;
     timeout(seconds(5), relay(subscription, 1, sink(&target, to()))).await.unwrap_err();
     sleep(millis(100)).await;
-    let _skips = harness.instance("next").subscribe(KinesisStream::new("s").start_at(KinesisPosition::latest())).await;
+    let _skips = harness.instance("next").subscribe(KinesisStream::reliable("s").start_at(KinesisPosition::latest())).await;
     sleep(seconds(10)).await;
     harness.kinesis.put("a", 1);
     sleep(seconds(60)).await;

@@ -21,7 +21,7 @@ fn aggregated(user_records: &[&'static str]) -> Bytes {
 }
 
 fn split() -> KinesisStream {
-    horizon().deaggregate()
+    horizon()
 }
 
 /// The positions of records.
@@ -168,7 +168,7 @@ async fn reading_can_start_at_a_user_record() {
     let mut subscription = harness.instance("me").subscribe(split()).await;
     let second = take(&mut subscription, 4).await.swap_remove(1).position();
     drop(subscription);
-    let mut subscription = harness.instance("me").subscribe(latest().start_at(second.clone()).deaggregate()).await;
+    let mut subscription = harness.instance("me").subscribe(latest().start_at(second.clone())).await;
     assert_eq!(positions(&take(&mut subscription, 3).await), ["a0:1", "a0:2", "a1"]);
     subscription.seeker().seek(second).await.unwrap();
     assert_eq!(positions(&take(&mut subscription, 3).await), ["a0:1", "a0:2", "a1"]);

@@ -346,7 +346,7 @@ async fn a_lasting_denial_makes_a_subscription_poll_if_that_is_allowed() {
     let instance = harness.instance("i");
     instance.service.fail(Rule::on(ServiceOp::SubscribeToShard).always(), FailureKind::Denied);
     let fan_out = FanOut::registered("alerts").or_polling();
-    let mut subscription = instance.subscribe(latest().fan_out(fan_out)).await.tolerant();
+    let mut subscription = instance.subscribe(latest().fan_out(fan_out)).await;
     harness.kinesis.put("a", 1);
     let delivery = futures::StreamExt::next(&mut subscription).await.unwrap().unwrap();
     assert_eq!((name(&delivery), harness.millis() / 10_000), ("a0", 3));

@@ -13,7 +13,7 @@ const QUARTER_HOUR: Duration = Duration::from_mins(15);
 
 /// `new` with the settings that come closest to `reliable`.
 fn pausing() -> KinesisStream {
-    horizon().pause_on_outage().max_attempts(5)
+    horizon().max_attempts(5)
 }
 
 /// A sink that refuses the records of shard `a` from this index on.

@@ -156,7 +156,7 @@ async fn handled_errors_are_hidden_and_tolerant_with_still_sees_them() {
         me.subscribe(reliable().consumer(consumer)).await
     };
     assert_eq!(name(&next(&mut subscribe("plain").await).await), "a0");
-    assert_eq!(name(&subscribe("tolerant").await.tolerant().next().await.unwrap().unwrap()), "a0");
+    assert_eq!(name(&subscribe("tolerant").await.next().await.unwrap().unwrap()), "a0");
     let mut seen = Vec::new();
     let first = subscribe("watched").await.tolerant_with(|error| seen.push(error.class())).next().await;
     assert_eq!((name(&first.unwrap().unwrap()), seen), ("a0", vec![ErrorClass::Transient; 2]));

@@ -188,13 +188,13 @@ async fn a_sink_that_stores_positions_neither_reads_nor_writes_acks() {
 #[tokio::test(start_paused = true)]
 async fn user_records_are_remembered_until_deaggregate_changes() {
     for (stream, expected) in
-        [(remembering().deaggregate(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])]
+        [(remembering(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])]
     {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         harness.kinesis.put_aggregate("a", 3);
         harness.kinesis.put("a", 3);
-        leave_gaps(&harness, remembering().deaggregate(), 7, |index| [0, 2, 5].contains(&index)).await;
+        leave_gaps(&harness, remembering(), 7, |index| [0, 2, 5].contains(&index)).await;
         assert_eq!(rest(&harness, stream).await, expected);
     }
 }
@@ -321,7 +321,7 @@ async fn takes_without_a_response_keep_the_acks() {
     let harness = with_two_gaps().await;
     let instance = harness.instance("new");
     instance.table.script.plan(Rule::on(TableOp::Take).times(2), Fault::LoseAnswer(StoreError::new("lost")));
-    let records = instance.subscribe(remembering().stop_at_tip()).await.tolerant();
+    let records = instance.subscribe(remembering().stop_at_tip()).await;
     assert_eq!(names(&records.try_collect::<Vec<_>>().await.unwrap()), ["a2", "a6"]);
 }
 
@@ -344,7 +344,7 @@ async fn a_long_run_that_is_passed_over_leaves_room_and_moves_the_checkpoint_bef
 }
 
 fn guarded() -> KinesisStream {
-    remembering().max_attempts(5).dead_letter("dead").pause_on_outage().stop_after_rejections(20)
+    remembering().max_attempts(5).dead_letter("dead").stop_after_rejections(20)
 }
 
 // A17, B3

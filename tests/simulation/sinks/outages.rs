@@ -67,7 +67,7 @@ async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter
     for attempts in sampled(2, [5, 1]) {
         for (shape, stream) in sampled(3, cases(&Shape::ALL)) {
             let (harness, database, health) =
-                outage(shape, limited(stream).max_attempts(attempts).pause_on_outage(), false).await;
+                outage(shape, limited(stream).max_attempts(attempts), false).await;
             assert_survived(&harness, &database, shape);
             assert!(
                 matches!(&health, Health::Stalled(Stall::Sink(sink)) if sink.reason == "connection refused"),
@@ -97,7 +97,7 @@ async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
             let harness = Harness::new(&["a"]);
             let poison = BTreeSet::from_iter(range("a", run.clone()));
             let database = Database { poison, ..Database::taking(5) };
-            let subscription = harness.instance("me").subscribe(limited(stream.clone()).pause_on_outage()).await;
+            let subscription = harness.instance("me").subscribe(limited(stream.clone())).await;
             let script = join(produce(&harness, "a", 400, millis(pause)), harness.until(120_000));
             during(database.fill(&harness, subscription, shape, 500), script).await;
             assert_eq!(dead(&harness), database.poison, "{run:?}, {pause}");
@@ -115,7 +115,7 @@ async fn where_order_forbids_later_probes_a_run_of_poison_stays_paused_and_says_
         produce(&harness, "a", 300, millis(0)).await;
         let subscription = harness
             .instance("me")
-            .subscribe(limited(stream).retry_backoff(seconds(1)..=seconds(4)).pause_on_outage())
+            .subscribe(limited(stream).retry_backoff(seconds(1)..=seconds(4)))
             .await;
         let stats = subscription.stats_handle();
         let script = async {
@@ -134,7 +134,7 @@ async fn on_an_idle_stream_a_record_keeps_its_last_attempt_for_two_minutes() {
         let harness = Harness::new(&["a"]);
         let database = Database { poison: ["a0".into()].into(), ..Database::default() };
         harness.kinesis.put("a", 1);
-        let subscription = harness.instance("me").subscribe(limited(stream).pause_on_outage().stop_at_tip()).await;
+        let subscription = harness.instance("me").subscribe(limited(stream).stop_at_tip()).await;
         during(harness.until(130_000), database.fill(&harness, subscription, shape, 500)).await;
         assert_eq!((dead(&harness), harness.millis() >= 120_000), (database.poison, true));
     }
@@ -220,7 +220,7 @@ async fn one_record_for_which_the_sink_is_always_unavailable_does_not_stop_the_o
 async fn a_sink_that_returns_for_one_probe_makes_no_dead_letters() {
     let (harness, database) = (Harness::new(&["a"]), Database { down: 0..200_000, ..Database::default() });
     harness.kinesis.put("a", 100);
-    let mut subscription = harness.instance("me").subscribe(limited(horizon()).pause_on_outage().stop_at_tip()).await;
+    let mut subscription = harness.instance("me").subscribe(limited(horizon()).stop_at_tip()).await;
     take(&mut subscription, 100).await.into_iter().for_each(Delivery::nack);
     next(&mut subscription).await.ack();
     database.fill(&harness, subscription, Shape::Concurrent, 1).await;
@@ -247,7 +247,7 @@ async fn no_summary_says_that_delivery_is_paused_after_it_has_resumed() {
         let logs = CapturedLogs::at(tracing::Level::INFO);
         let harness = Harness::new(&["a"]);
         let database = Database { down: 1_000..55_000, declares, ..Database::taking(5) };
-        let subscription = harness.instance("me").subscribe(horizon().pause_on_outage()).await;
+        let subscription = harness.instance("me").subscribe(horizon()).await;
         let traffic = produce(&harness, "a", 1_500, seconds(1));
         during(database.fill(&harness, subscription, Shape::Concurrent, 1), traffic).await;
         harness.until(151_000).await;
@@ -274,7 +274,7 @@ async fn advice_for(
     let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
     let subscription = harness.instance("me").subscribe(horizon()).await;
     let stats = subscription.stats_handle();
-    let written = subscription.tolerant().batches(10).unwrap().process(slots, async |batch| {
+    let written = subscription.batches(10).unwrap().process(slots, async |batch| {
         tokio::time::sleep(millis(10)).await;
         let is_failure = fails(&name(&batch.deliveries()[0])[..1], harness.millis() / 1_000);
         Ok::<_, Infallible>(if is_failure { answer("no route") } else { BatchFailures::none() })

@@ -31,7 +31,7 @@ const BUCKET: Limit = Limit::Items { per_second: 200, burst: 200 };
 
 /// The settings of the README's consumer.
 fn readme() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead").pause_on_outage()
+    horizon().max_attempts(5).dead_letter("dead")
 }
 
 /// Settings under which any attempt that counts makes a dead letter.

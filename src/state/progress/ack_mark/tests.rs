@@ -93,7 +93,6 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
     let others = [
         AckMarkContext { shard: &"shardId-000000000001".into(), ..basis() },
         AckMarkContext { checkpoint: &Checkpoint::At("4959".into()), ..basis() },
-        AckMarkContext { aggregates: AggregateMode::Deliver, ..basis() },
     ];
     assert!(others.iter().all(|other| AckMark::decode(FIXTURE, *other).is_none()));
     let overflows = ["999999999999999999B:1", "700000000000000000B700000000000000000B:1"];
@@ -102,6 +101,18 @@ fn a_text_that_is_truncated_or_changed_or_has_another_basis_is_not_read() {
             AckMark::decode(&basis().append_checksum(&format!("acks/1 7 {groups} 0")), basis()).is_none(),
             "{groups}"
         );
+    }
+}
+
+// A17
+#[test]
+fn a_mark_of_whole_records_is_read_in_every_mode_and_any_other_only_in_its_own() {
+    let modes = [AggregateMode::YieldError, AggregateMode::Deliver, AggregateMode::DiscardForeign];
+    let (body, _) = FIXTURE.rsplit_once(' ').unwrap();
+    for (written, read) in modes.into_iter().flat_map(|written| modes.map(|read| (written, read))) {
+        let text = AckMarkContext { aggregates: written, ..basis() }.append_checksum(body);
+        let is_read = AckMark::decode(&text, AckMarkContext { aggregates: read, ..basis() }).is_some();
+        assert_eq!(is_read, written == read || written == AggregateMode::YieldError, "{written:?}, {read:?}");
     }
 }
 

@@ -54,7 +54,6 @@ async fn a_trial_shows_that_the_first_row_is_poison_and_is_rolled_back() {
         .subscribe(
             &sink,
             job.stream(STREAM)
-                .pause_on_outage()
                 .retry_backoff(Duration::from_secs(1)..=Duration::from_mins(1))
                 .stop_at_tip(),
         )

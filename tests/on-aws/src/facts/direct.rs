@@ -51,7 +51,7 @@ pub(super) async fn publish_and_read(site: Site) -> anyhow::Result<String> {
     let puts = stream::iter(1..RECORDS).map(|n| publisher.publish(&*name, record(n)));
     puts.buffer_unordered(AT_ONCE).try_collect::<Vec<_>>().await?;
     let took = begun.elapsed().as_millis();
-    let polled = KinesisStream::new(&name).initial_position(KinesisPosition::horizon());
+    let polled = KinesisStream::reliable(&name);
     let pushed = polled.clone().consumer("pushed").fan_out(FanOut::registered("on-aws"));
     for descriptor in [polled, pushed] {
         let (mut subscription, mut read) = (broker.subscribe(descriptor).await?, BTreeSet::new());

@@ -27,14 +27,14 @@ pub(super) async fn backlog(site: Site) -> anyhow::Result<String> {
         sleep(Duration::from_secs(1)).await;
     }
     let broker = KinesisBroker::new().endpoint(site.harness.endpoint()).test_credentials().connect().await?;
-    let descriptor = KinesisStream::new(&stream).initial_position(KinesisPosition::horizon()).stop_at_tip();
+    let descriptor = KinesisStream::reliable(&stream).stop_at_tip();
     let records = broker.subscribe(descriptor).await?;
     let stats = records.stats_handle();
     let note_time = |record: kinesis_stream::Delivery| {
         record.ack();
         Instant::now()
     };
-    let times: Vec<Instant> = records.tolerant().map_ok(note_time).try_collect().await?;
+    let times: Vec<Instant> = records.map_ok(note_time).try_collect().await?;
     let shard = stats.snapshot().shards.into_iter().next().context("no shard was read")?;
     broker.shutdown().await;
     // The bytes of the last pages are paid for after they have arrived, so the first half of the records counts.

@@ -12,7 +12,7 @@ pub(super) async fn arrival_times(site: Site) -> anyhow::Result<String> {
     let (stream, shard) = site.stream().await;
     site.harness.put(&stream, "key", "payload").await;
     let broker = KinesisBroker::new().endpoint(site.harness.endpoint()).test_credentials().connect().await?;
-    let descriptor = KinesisStream::new(&stream).initial_position(KinesisPosition::horizon());
+    let descriptor = KinesisStream::reliable(&stream);
     let mut subscription = broker.subscribe(descriptor).await?;
     let delivery = subscription.try_next().await?.context("the subscription ended")?;
     let ours = delivery.arrived_at().context("the library read no arrival time")?.duration_since(UNIX_EPOCH)?;

@@ -38,7 +38,7 @@ async fn tolerant_batches_skip_transient_errors() {
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(1), FailureKind::Other);
     harness.kinesis.put("a", 5);
-    let mut batches = me.subscribe(horizon().read_limit(2)).await.tolerant().batches(3).unwrap();
+    let mut batches = me.subscribe(horizon().read_limit(2)).await.batches(3).unwrap();
     assert_eq!(timed(&harness, &mut batches).await, (range("a", 0..2), 50));
     assert_eq!(timed(&harness, &mut batches).await, (range("a", 2..5), 1_001));
 }

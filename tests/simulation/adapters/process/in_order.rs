@@ -113,7 +113,7 @@ async fn a_lease_that_is_lost_during_a_pause_ends_the_batch() {
     let (harness, calls) = (Harness::new(&["a"]), Calls::default());
     harness.kinesis.put("a", 4);
     let subscription = harness.instance("me").subscribe(horizon().retry_backoff(seconds(60)..=seconds(60))).await;
-    let work = subscription.tolerant().batches(2).unwrap().process(1, async |batch| {
+    let work = subscription.batches(2).unwrap().process(1, async |batch| {
         calls.note(&harness, &batch);
         Ok::<_, String>(if harness.millis() == 0 { vec![0] } else { Vec::new() })
     });
@@ -173,7 +173,7 @@ async fn no_attempt_begins_while_the_lease_may_belong_to_another_instance() {
     harness.kinesis.put("a", 2);
     let me = harness.instance("me");
     let subscription = me.subscribe(horizon().retry_backoff(seconds(30)..=seconds(30))).await;
-    let work = subscription.tolerant().batches(1).unwrap().process(1, async |batch| {
+    let work = subscription.batches(1).unwrap().process(1, async |batch| {
         calls.note(&harness, &batch);
         Ok::<_, String>(if harness.millis() == 0 { vec![0] } else { Vec::new() })
     });
@@ -198,7 +198,7 @@ async fn closing_while_the_lease_is_in_doubt_gives_a_failed_record_back() {
     let me = harness.instance("me");
     let subscription = me.subscribe(horizon().retry_backoff(seconds(60)..=seconds(60))).await;
     let closer = subscription.closer();
-    let work = subscription.tolerant().batches(1).unwrap().process(1, async |_| Err::<(), _>("no"));
+    let work = subscription.batches(1).unwrap().process(1, async |_| Err::<(), _>("no"));
     let close = async {
         sleep(seconds(1)).await;
         me.table.script.plan(Rule::everything(), Fault::Hang);

@@ -219,7 +219,7 @@ async fn a_bounded_read_ends_if_another_instance_finishes_the_shard_of_a_failed_
     AckSet::from_iter(take(&mut subscription, 3).await).nack();
     let mut other = harness.instance("other").subscribe(horizon()).await;
     AckSet::from_iter(take(&mut other, 3).await).ack();
-    assert!(timeout(seconds(20), subscription.tolerant().next()).await.expect("the stream ends").is_none());
+    assert!(timeout(seconds(20), subscription.next()).await.expect("the stream ends").is_none());
 }
 
 // A10, B3

@@ -141,7 +141,7 @@ async fn what_a_filter_leaves_out_hides_no_outage() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 200);
     let subscription =
-        harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead").pause_on_outage()).await;
+        harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead")).await;
     let work = subscription.filter_acking(|row| name(row).ends_with('0')).map_ok(Delivery::nack).try_collect::<()>();
     assert!(timeout(seconds(300), work).await.is_err());
     assert_eq!(dead(&harness).len(), 0);

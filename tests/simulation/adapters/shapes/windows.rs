@@ -41,7 +41,7 @@ async fn the_minutes_of_a_backlog_with_a_hot_shard_are_counted_whole() {
             writes += 1;
         };
         let stats = subscription.stats_handle();
-        during(count_by_minute(subscription.tolerant(), stats, add), sleep(seconds(90))).await;
+        during(count_by_minute(subscription, stats, add), sleep(seconds(90))).await;
         assert_eq!((counts, writes), (expected, 60), "splits: {splits}");
         assert_eq!(harness.checkpoint("cold").await, "after cold119");
     }

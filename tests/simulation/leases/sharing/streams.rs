@@ -24,7 +24,7 @@ async fn reading(
 ) -> (Instance, Vec<Subscription>) {
     let (instance, mut subscriptions) = (harness.instance(owner), Vec::new());
     for stream in streams {
-        subscriptions.push(instance.subscribe_as_sibling(KinesisStream::new(format!("s{stream}"))).await);
+        subscriptions.push(instance.subscribe_as_sibling(KinesisStream::reliable(format!("s{stream}"))).await);
     }
     (instance, subscriptions)
 }

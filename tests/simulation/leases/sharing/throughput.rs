@@ -61,7 +61,7 @@ impl Fleet {
         let (instance, mut tasks) = (self.harness.instance(owner), Vec::new());
         instance.table.read_stale_rows(StaleReads::new(Rng(self.members.len() as u64), seconds(10)));
         for number in 0..self.streams {
-            let stream = KinesisStream::new(format!("s{number}")).initial_position(KinesisPosition::horizon());
+            let stream = KinesisStream::reliable(format!("s{number}")).initial_position(KinesisPosition::horizon());
             let stream = if weighs { stream.balance_by_throughput() } else { stream };
             let mut subscription = instance.subscribe_as_sibling(stream).await;
             let (acked, owner, work) = (Arc::clone(&self.acked), owner.to_owned(), self.work);
@@ -252,7 +252,7 @@ async fn a_long_drain_does_not_distort_the_weight() {
 async fn an_instance_whose_sink_hangs_asks_for_no_more_shards() {
     let (mut fleet, sizes) = (Fleet::new(1, 8), [20; 8]);
     fleet.join("healthy", true).await;
-    let stream = KinesisStream::new("s0").initial_position(KinesisPosition::horizon()).balance_by_throughput();
+    let stream = KinesisStream::reliable("s0").balance_by_throughput();
     let mut subscription = fleet.harness.instance("hung").subscribe(stream).await;
     let work = async {
         while let Some(item) = subscription.next().await {

@@ -147,7 +147,7 @@ async fn a_reader_that_may_poll_does_so_also_if_another_instance_is_in_sight() {
     let stream = latest().fan_out(FanOut::registered("alerts").or_polling());
     let (subscription, _others) = beside_another(&harness, &me, stream).await;
     harness.kinesis.put("a", 1);
-    let mut subscription = subscription.tolerant();
+    let mut subscription = subscription;
     let record = timeout(seconds(60), subscription.next()).await.expect("it polls").unwrap().unwrap();
     assert_eq!(name(&record), "a0");
 }

@@ -78,7 +78,7 @@ impl Storm {
         let (sink, mut rng) = (self.sink.clone(), Rng(self.rng.below(u64::MAX)));
         let size = 1 + self.rng.index(20);
         let work = async move {
-            let batches = subscription.tolerant().batches(size).unwrap();
+            let batches = subscription.batches(size).unwrap();
             let write = move |batch: Arc<Batch>| write(sink.clone(), batch, Chance::of(&mut rng));
             batches.process(3, write).in_order().await.unwrap();
         };

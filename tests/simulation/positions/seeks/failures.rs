@@ -156,7 +156,7 @@ async fn a_tolerant_pipeline_survives_a_fault_a_throttle_a_lost_lease_and_a_seek
         closer.close().await
     };
     let mut came = Vec::new();
-    let pipeline = subscription.tolerant().try_for_each(|delivery| {
+    let pipeline = subscription.try_for_each(|delivery| {
         came.push(name(&delivery).to_owned());
         async { delivery.commit().await.map(drop) }
     });

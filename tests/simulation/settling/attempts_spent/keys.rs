@@ -67,7 +67,7 @@ async fn a_key_waits_while_its_dead_letter_fails() {
     harness.kinesis.put_keys("a", "xx");
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(3), FailureKind::Throttled);
-    let subscription = me.subscribe(with_attempts(1)).await.tolerant();
+    let subscription = me.subscribe(with_attempts(1)).await;
     let mut work = subscription.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
     assert_eq!(results_within(&mut work, seconds(20)).await, ["a0#1 at 0", "a1#1 at 7"]);
 }
@@ -100,7 +100,7 @@ async fn after_a_seek_no_key_waits_for_earlier_dead_letters_or_errors() {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", "xxy");
         let me = with_refused_dead_letters(&harness, "me");
-        let subscription = me.subscribe(stream).await.tolerant();
+        let subscription = me.subscribe(stream).await;
         let seeker = subscription.get_ref().seeker();
         let mut work = subscription.buffer_by_key(1, async |delivery| Ok(but_the_first(&harness, delivery)));
         // The error waits where the test does not poll for it.
@@ -119,7 +119,7 @@ async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
     harness.kinesis.put_keys("a", "xx");
     harness.kinesis.put_keys("b", "yy");
     let me = with_refused_dead_letters(&harness, "A");
-    let subscription = me.subscribe(with_attempts(1)).await.tolerant();
+    let subscription = me.subscribe(with_attempts(1)).await;
     let stats = subscription.get_ref().stats_handle();
     let work = async |delivery: Delivery| {
         delivery.nack();

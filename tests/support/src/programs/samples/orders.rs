@@ -22,8 +22,8 @@ impl Orders {
         this.0.create_stream("orders", 2).await;
         this.0.put_all("orders", (0..ORDERS).map(|n| (format!("customer-{}", n % 7), n.to_string()))).await;
         let broker = this.broker().consumer("shipping").connect().await?;
-        let orders = KinesisStream::new("orders").initial_position(KinesisPosition::horizon()).stop_at_tip();
-        let mut orders = broker.subscribe(orders.dead_letter(Self::DEAD).dead_letter_if_missing(1)).await?.tolerant();
+        let orders = KinesisStream::reliable("orders").stop_at_tip();
+        let mut orders = broker.subscribe(orders.dead_letter(Self::DEAD).dead_letter_if_missing(1)).await?;
         while let Some(order) = orders.try_next().await? {
             match failure(str::from_utf8(order.payload())?.parse()?) {
                 Some(reason) => order.reject(reason),
