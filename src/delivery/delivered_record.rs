@@ -19,7 +19,7 @@ use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{MAX_REDELIVERY_DELAY, NackReason, step_retry_delay},
+        redelivery::{NackReason, step_retry_delay},
     },
     delivery::{
         part_outcomes::{FailedPart, PartOutcomes},
@@ -297,7 +297,7 @@ impl DeliveredRecord {
         reason: NackReason,
         location: RetryLocation,
     ) -> Disposition {
-        if let Nack::NeverReachedHandler | Nack::TooOld(_) = nack {
+        if let Nack::NeverReachedHandler | Nack::TooOld(_) | Nack::Retry(Some(_)) = nack {
             self.attempts = self.attempts.saturating_sub(1);
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
@@ -317,7 +317,6 @@ impl DeliveredRecord {
         }
         let mut effective_nack = nack;
         if let Some(delay) = self.check_exemption(function, (nack, decided), &reason, location) {
-            let delay = nack.requested_delay().map_or(delay, |requested| requested.min(MAX_REDELIVERY_DELAY));
             self.attempts = self.attempts.saturating_sub(1);
             effective_nack = Nack::Retry(Some(delay));
             decided = Disposition::Redeliver(delay);
@@ -401,6 +400,10 @@ impl DeliveredRecord {
         let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, .. } = self;
         let (context, settings) = (&shard.context, &shard.context.settings);
         let (symptom, delay) = (nack.symptom()?, settings.retries.backoff(*attempts));
+        // A postponement says nothing about the sink.
+        if nack.requested_delay().is_some() {
+            return None;
+        }
         // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
         // exempt the failure, which could be caused by an outage.
         if shard.assignment(record_id.generation()) == Assignment::Revoked {

@@ -384,11 +384,12 @@ impl<T> Delivery<T> {
         self.acker.nack_because(reason);
     }
 
-    /// Like [`nack`](Self::nack), but redelivers after `pause` instead of the usual backoff, for example to follow the
-    /// `Retry-After` header of an HTTP response.
+    /// Postpones the record: it is redelivered after `pause`, for example to follow the `Retry-After` header of an HTTP
+    /// response. The delay is capped at 24 hours, and zero redelivers immediately.
     ///
-    /// The delay is capped at 24 hours, and zero redelivers immediately. This delivery counts as an attempt. If it was
-    /// the last attempt, `pause` has no effect.
+    /// Unlike [`nack`](Self::nack), this uses no attempt and is no sign of an outage. A record that you always postpone
+    /// therefore never becomes a dead letter: [`reject`](Self::reject) it, or set
+    /// [`max_age`](crate::KinesisStream::max_age).
     ///
     /// The record holds back its shard's checkpoint until it is settled, so after a crash the later records are
     /// redelivered as well.
@@ -718,11 +719,11 @@ impl<T> Delivery<T> {
     /// subscription sets it aside.
     pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
         let delivered = &mut *self.acker.delivered;
+        (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
         if delivered.handle.state.context.check_max_age(delivered.record.arrived_at, now).is_some() {
             self.nack_after(Duration::ZERO);
             return None;
         }
-        (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
         delivered.handle.state.update_counts(|counts| {
             counts.given_back += 1;
             counts.redeliveries += 1;

@@ -22,7 +22,8 @@ use crate::{
 /// The reason why a record is not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Nack {
-    /// The attempt failed. The next attempt follows after the given delay, or after the normal backoff for `None`.
+    /// With `None`, the attempt failed, and the next follows after the normal backoff. With a delay, the record is
+    /// postponed, which uses no attempt.
     Retry(Option<Duration>),
     /// The library cancelled the call because it timed out.
     TimedOut,
