@@ -216,7 +216,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
         let lookup = AssertUnwindSafe(async { (self.0.lookup)(id).await }).catch_unwind();
         let result = match timeout(LOOKUP_TIMEOUT, lookup).await {
             Ok(Ok(Ok(schema))) => schema.map(Arc::new).ok_or(SchemaLookupError::NotFound),
-            Ok(Ok(Err(error))) => match classify_error(&*error, true) {
+            Ok(Ok(Err(error))) => match classify_error(&*error) {
                 (FailureClass::Nack(Nack::Reject), reason) => Err(SchemaLookupError::Rejected(reason.to_string())),
                 (_, reason) => Err(SchemaLookupError::Unavailable(reason.to_string())),
             },

@@ -132,10 +132,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         };
         let result = match call_result {
             Ok(Ok(Ok(value))) => Some(Ok((value, call))),
-            Ok(Ok(Err(error))) => attempt.delivery.as_ref().map(|delivery| {
-                let has_dead_letters = delivery.handle().settings().retries.has_dead_letters();
-                Err(Box::new(classify_error(&*error.into_error(), has_dead_letters)))
-            }),
+            Ok(Ok(Err(error))) => Some(Err(Box::new(classify_error(&*error.into_error())))),
             Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panic_failure(delivery, panic)))),
             Err(limit) => Some(Err(Box::new(timeout_failure(limit)))),
         };

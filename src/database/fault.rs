@@ -104,9 +104,7 @@ impl DatabaseFault {
     /// an implementation may return as its catch-all.
     pub(crate) fn refine_by_handler_error(self, error: &(dyn Error + 'static)) -> Self {
         let may_be_default = self.fault == FaultKind::Unknown || self == Self::OUTAGE || self == Self::SETUP;
-        // Assume that dead letters are configured. If they are not, the write loop turns `Rejected` back into
-        // `Unknown`.
-        let fault = match classify_error(error, true).0 {
+        let fault = match classify_error(error).0 {
             // Only `Unknown` can become a rejection. The user's function may reject on every driver error, and a real
             // outage must not reject any record.
             FailureClass::Nack(Nack::Reject) if self.fault == FaultKind::Unknown => FaultKind::Rejected,

@@ -219,9 +219,6 @@ impl WriteLoopState {
         if let FaultKind::Overloaded(retry_after) = fault {
             return Ok(HandlerResponse::Failed(FailureClass::Overloaded(retry_after), reason));
         }
-        if fault == FaultKind::Rejected && !shard.settings().retries.has_dead_letters() {
-            fault = FaultKind::Unknown;
-        }
         if fault == FaultKind::Conflict {
             self.throttle.on_conflict(attempt.number, started_count, Instant::now());
             *lock(&self.limits) = self.throttle.limits();

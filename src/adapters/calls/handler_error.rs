@@ -62,16 +62,6 @@ pub(crate) enum FailureClass {
     Overloaded(Duration),
 }
 
-impl FailureClass {
-    /// Downgrades a rejection to an ordinary failure unless dead letters are configured.
-    ///
-    /// Existing programs rely on this for batches and `anyhow` contexts, where a rejection would otherwise end the
-    /// program or skip the record without keeping a copy.
-    pub(crate) fn downgrade_lossy_reject(self, has_dead_letters: bool) -> Self {
-        if self == Self::Nack(Nack::Reject) && !has_dead_letters { Self::Nack(Nack::Retry(None)) } else { self }
-    }
-}
-
 /// The first [`HandlerError`] that was formatted during [`classify_by_display`]. A `HandlerError` in the source chain
 /// takes precedence over a `HandlerError` that is an `anyhow` context.
 enum DisplayCapture {
@@ -97,8 +87,8 @@ impl HandlerError {
     /// Creates an error that rejects the record: no attempt can succeed, so the record is set aside immediately, as
     /// with [`Delivery::reject`](crate::Delivery::reject).
     ///
-    /// Without dead letters, this counts as an ordinary error in `process`, in a database sink, and when used as an
-    /// `anyhow` context.
+    /// Without dead letters, the subscription yields [`AttemptsSpent`](crate::KinesisError::AttemptsSpent) instead, and
+    /// the record stays unsettled.
     pub fn reject(reason: impl Into<BoxedCause>) -> Self {
         Self(ClassifiedError { class: FailureClass::Nack(Nack::Reject), reason: reason.into() })
     }
@@ -261,7 +251,7 @@ impl FunctionError<()> for Box<dyn Error> {
 
 /// Classifies an error by the [`HandlerError`] in its source chain or `anyhow` context. Any other error is an ordinary
 /// failed attempt. Also returns the text of the whole chain as the nack reason.
-pub(crate) fn classify_error(error: &(dyn Error + 'static), has_dead_letters: bool) -> (FailureClass, NackReason) {
+pub(crate) fn classify_error(error: &(dyn Error + 'static)) -> (FailureClass, NackReason) {
     let chain = || iter::successors(Some(error), |error| (*error).source());
     let classified = chain().find_map(<dyn Error>::downcast_ref::<ClassifiedError>);
     // An `anyhow` context that is a `HandlerError` displays exactly its label. An error that merely quotes a
@@ -269,8 +259,7 @@ pub(crate) fn classify_error(error: &(dyn Error + 'static), has_dead_letters: bo
     let is_context =
         |link| matches!(&*NackReason::from_message(link).to_string(), "rejected" | "unavailable" | "overloaded");
     if classified.is_none() && chain().any(is_context) {
-        let (class, reason) = classify_by_display(ErrorChain(error));
-        return (class.downgrade_lossy_reject(has_dead_letters), reason);
+        return classify_by_display(ErrorChain(error));
     }
     // Leave out the label of an outermost `HandlerError`, which adds nothing to a dead letter or the log.
     let shown = error.source().filter(|source| source.is::<ClassifiedError>()).unwrap_or(error);
@@ -321,7 +310,7 @@ mod tests {
     }
 
     fn of<Kind>(error: impl FunctionError<Kind>) -> (FailureClass, String) {
-        let (meaning, reason) = classify_error(&*error.into_error(), true);
+        let (meaning, reason) = classify_error(&*error.into_error());
         (meaning, reason.to_string())
     }
 

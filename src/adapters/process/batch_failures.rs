@@ -228,14 +228,13 @@ impl BatchFailures {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SubBatchInfo {
     pub(super) len: usize,
-    pub(super) has_dead_letters: bool,
     pub(super) halves_if_unavailable: bool,
 }
 
 /// Decides whether to settle, halve or repeat a call, given the handler's result (A8). `can_split_at` returns whether
 /// the second half may start at an index. A failed call that cannot be split is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
-    SubBatchInfo { len, has_dead_letters, halves_if_unavailable }: SubBatchInfo,
+    SubBatchInfo { len, halves_if_unavailable }: SubBatchInfo,
     result: Result<HandlerResponse, impl Display>,
     can_split_at: impl Fn(usize) -> bool,
 ) -> BatchAction {
@@ -246,7 +245,7 @@ pub(super) fn decide_batch_action(
         Err(error) => classify_by_display(error),
     };
     let split_index = (1..len).filter(|index| can_split_at(*index)).min_by_key(|index| index.abs_diff(len.div_ceil(2)));
-    match (class.downgrade_lossy_reject(has_dead_letters), split_index) {
+    match (class, split_index) {
         (FailureClass::Overloaded(retry_after), _) => {
             BatchAction::Settle(vec![BatchItemOutcome::Overloaded(reason, retry_after); len])
         }
@@ -333,25 +332,10 @@ mod tests {
             BatchAction::Halve(7, NackReason::from_message("poison"))
         );
         assert_eq!(decide_batch_action(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
-        for (has_dead_letters, nack) in [(true, Nack::Reject), (false, Nack::Retry(None))] {
-            let then = decide_batch_action(
-                SubBatchInfo { has_dead_letters, ..part(1) },
-                Err(crate::HandlerError::reject("poison")),
-                |_| true,
-            );
-            assert_eq!(
-                then,
-                settled(vec![BatchItemOutcome::Failed(nack, NackReason::from_message("rejected: poison"))])
-            );
-        }
-        for halves_if_unavailable in [false, true] {
-            let then = decide_batch_action(
-                SubBatchInfo { halves_if_unavailable, ..part(2) },
-                Err(crate::HandlerError::unavailable("down")),
-                |_| true,
-            );
-            assert_eq!(matches!(then, BatchAction::Halve(..)), halves_if_unavailable);
-        }
+        assert_eq!(
+            decide_batch_action(part(1), Err(crate::HandlerError::reject("poison")), |_| true),
+            settled(vec![BatchItemOutcome::Failed(Nack::Reject, NackReason::from_message("rejected: poison"))])
+        );
     }
 
     fn part(len: usize) -> SubBatchInfo {

@@ -408,9 +408,6 @@ impl<T> SubBatches<T> {
         let is_first = !self.is_halved && self.ordered_sink.is_none();
         let info = SubBatchInfo {
             len: deliveries.len(),
-            has_dead_letters: deliveries
-                .first()
-                .is_some_and(|first| first.handle().settings().retries.has_dead_letters()),
             halves_if_unavailable: result.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
         };
         let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
