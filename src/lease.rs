@@ -491,7 +491,7 @@ pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 /// A table of leases, shared by the instances of a consumer.
 ///
 /// You choose a store or implement your own, and the library calls it. Every method is one atomic operation on one row,
-/// except [`leases`](Self::leases), which may read row by row.
+/// except [`read_leases`](Self::read_leases), which may read row by row.
 ///
 /// # What a store must do
 ///
@@ -508,8 +508,8 @@ pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 /// - **Apply a holder's calls in the order in which they were made.** An abandoned call must not be applied after a
 ///   later call, or a stored checkpoint would move back. A store that works over a network therefore also makes each
 ///   write conditional on the counter from its last response.
-/// - **Read consistently.** [`leases`](Self::leases) and the row in a refusal reflect every write that was applied
-///   before the call.
+/// - **Read consistently.** [`read_leases`](Self::read_leases) and the row in a refusal reflect every write that was
+///   applied before the call.
 /// - **Isolate malformed rows.** [`read_leases`](Self::read_leases) lists a malformed row as unreadable. A write to
 ///   such a row changes nothing, and returns a [`StoreError`] of the kind
 ///   [`UnreadableRow`](crate::StoreErrorKind::UnreadableRow).
@@ -524,17 +524,15 @@ pub type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 ///
 /// The library may drop a future before it completes. As after an `Err`, the write may or may not have been applied.
 pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
-    /// Returns all rows of one consumer and stream, in any order. Fails if any row cannot be read.
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>>;
-
-    /// Returns all rows of one consumer and stream, with the malformed rows listed separately. The library reads
-    /// through this method.
+    /// Returns all rows of one consumer and stream, in any order, with the malformed rows listed separately.
     ///
-    /// Implement this method if a person or another program can edit the rows: a row in [`Leases::unreadable`] holds
-    /// back only its own shard. The default implementation calls [`leases`](Self::leases), so a single malformed row
-    /// stops every shard of the consumer.
-    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
-        Box::pin(async move { Ok(self.leases(consumer, stream).await?.into()) })
+    /// A row in [`Leases::unreadable`] holds back only its own shard, whereas an error stops every shard of the
+    /// consumer.
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases>;
+
+    /// Like [`read_leases`](Self::read_leases), but fails if any row cannot be read.
+    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
+        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
     }
 
     /// Like [`read_leases`](Self::read_leases), but reads several streams of one consumer in one call.
@@ -582,25 +580,24 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     ///   writes it again, but a crash in between loses a seek under [`resume_from`](crate::KinesisStream::resume_from).
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>>;
 
-    /// Increases the counter to show that the holder is alive, and changes nothing else. Conditional on owner and
-    /// epoch.
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write>;
+    /// Increases the counter to show that the holder is alive, and atomically stores the fields that are set in
+    /// `renewal`. Conditional on owner and epoch.
+    ///
+    /// - The checkpoint replaces any previous value, because only the library can order the positions in a shard. A
+    ///   store also keeps the sub-sequence number of [`Checkpoint::After`]. Storing the end of a shard also clears
+    ///   [`Lease::wanted_by`], because no instance needs the shard any more.
+    /// - The [`QuietMark`] must be stored unchanged. It holds what keeps a later start from skipping records.
+    /// - The weight is stored only by a store that [keeps weights](Self::keeps_weights).
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write>;
 
-    /// [Renews](Self::renew) the lease, and atomically stores the fields that are set in `renewal`: a
-    /// [checkpoint](Self::checkpoint), a [`QuietMark`] and a weight.
-    ///
-    /// This method is optional. The default implementation stores only the checkpoint, which has these consequences:
-    ///
-    /// - The next reader of an idle shard reads through the idle period again.
-    /// - Under [`resume_from`](crate::KinesisStream::resume_from), a seek applies only on the instance that made it,
-    ///   until the sink has a newer position.
-    /// - Under `resume_from`, the library cannot distinguish a wiped sink from a new sink. If a new sink would start
-    ///   after the checkpoint, the earlier records are skipped without an error.
-    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        match &renewal.checkpoint {
-            Some(checkpoint) => self.checkpoint(held, checkpoint),
-            None => self.renew(held),
-        }
+    /// Calls [`renew_with`](Self::renew_with) with nothing to store.
+    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
+        Box::pin(async move { self.renew_with(held, &Renewal::default()).await })
+    }
+
+    /// Calls [`renew_with`](Self::renew_with) with only a checkpoint to store.
+    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
+        Box::pin(async move { self.renew_with(held, &Renewal::from_checkpoint(checkpoint)).await })
     }
 
     /// Returns whether both [`take`](Self::take) and [`renew_with`](Self::renew_with) store the weight. The default is
@@ -608,13 +605,6 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
     fn keeps_weights(&self) -> bool {
         false
     }
-
-    /// Replaces the checkpoint and renews the lease. Conditional on owner and epoch.
-    ///
-    /// The new checkpoint replaces any previous value, because only the library can order the positions in a shard. A
-    /// store also keeps the sub-sequence number of [`Checkpoint::After`]. Storing the end of a shard also clears
-    /// [`Lease::wanted_by`], because no instance needs the shard any more.
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write>;
 
     /// Releases the lease: removes the owner and keeps everything else. Conditional on owner and epoch, so later writes
     /// with that epoch are refused.
@@ -642,10 +632,6 @@ pub trait LeaseStore: fmt::Debug + Send + Sync + 'static {
 }
 
 impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        (**self).leases(consumer, stream)
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         (**self).read_leases(consumer, stream)
     }
@@ -670,20 +656,12 @@ impl<S: LeaseStore + ?Sized> LeaseStore for Arc<S> {
         (**self).take(take)
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        (**self).renew(held)
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         (**self).renew_with(held, renewal)
     }
 
     fn keeps_weights(&self) -> bool {
         (**self).keeps_weights()
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        (**self).checkpoint(held, checkpoint)
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

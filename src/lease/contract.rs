@@ -79,29 +79,25 @@ mod tests {
     use super::*;
     use crate::{
         MemoryLeaseStore,
-        lease::{Held, Lease, LeaseKey, Seen, StoreFuture, Take, Write},
+        lease::{Held, Lease, LeaseKey, Leases, Seen, StoreFuture, Take, Write},
         position::Checkpoint,
     };
 
-    /// A faulty store: a release overwrites the checkpoint.
+    /// A faulty store: it drops marks, and a release overwrites the checkpoint.
     #[derive(Debug, Default)]
     struct Forgetful(MemoryLeaseStore);
 
     impl LeaseStore for Forgetful {
-        fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-            self.0.leases(consumer, stream)
+        fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+            self.0.read_leases(consumer, stream)
         }
 
         fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
             self.0.take(take)
         }
 
-        fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-            self.0.renew(held)
-        }
-
-        fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-            self.0.checkpoint(held, checkpoint)
+        fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+            Box::pin(async move { self.0.renew_with(held, &renewal.clone().with_quiet(None)).await })
         }
 
         fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
@@ -124,6 +120,12 @@ mod tests {
     #[should_panic(expected = "keeps a mark of 3,400 bytes")]
     async fn a_store_that_drops_a_long_mark_fails() {
         run_long_mark(Arc::new(Forgetful::default())).await;
+    }
+
+    #[tokio::test]
+    #[should_panic(expected = "a store keeps the mark")]
+    async fn a_store_that_drops_a_short_mark_fails() {
+        writes::a_renewal_stores_its_mark(&Forgetful::default()).await;
     }
 
     #[tokio::test]

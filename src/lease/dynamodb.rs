@@ -278,10 +278,6 @@ impl DynamoDbLeaseStore {
 }
 
 impl LeaseStore for DynamoDbLeaseStore {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move {
             let mut per_stream = self.scan(consumer, &[stream.into()], Consistency::Strong).await?;
@@ -309,20 +305,12 @@ impl LeaseStore for DynamoDbLeaseStore {
         Box::pin(self.take_lease(take))
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.write_as_holder(held, |write| write))
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         Box::pin(self.renew_lease(held, renewal))
     }
 
     fn keeps_weights(&self) -> bool {
         true
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move { self.renew_lease(held, &Renewal::from_checkpoint(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -138,10 +138,6 @@ impl fmt::Debug for EmbeddedLeaseStore {
 }
 
 impl LeaseStore for EmbeddedLeaseStore {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         let (consumer, stream) = (consumer.to_owned(), stream.to_owned());
         Box::pin(self.worker.run(move |rows| rows.read_leases(&consumer, &stream)))
@@ -152,20 +148,11 @@ impl LeaseStore for EmbeddedLeaseStore {
         Box::pin(self.worker.run(move |rows| rows.take(&take)))
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write_as_holder(held, SyncNeed::Later, |_| ())
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         let sync_need = if renewal.checkpoint.is_some() { SyncNeed::Now } else { SyncNeed::Later };
         // Instances on a single host have no load to balance, so the file stores no weights.
         let renewal = renewal.clone().with_weight(None);
         self.write_as_holder(held, sync_need, |row| renewal.apply_to(row))
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        let renewal = Renewal::from_checkpoint(checkpoint);
-        self.write_as_holder(held, SyncNeed::Now, |row| renewal.apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

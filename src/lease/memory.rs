@@ -101,7 +101,7 @@ impl MemoryLeaseStore {
 }
 
 impl LeaseStore for MemoryLeaseStore {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         self.with_rows(move |rows| {
             let belongs = |key: &LeaseKey| *key.consumer == *consumer && *key.stream == *stream;
             Ok(rows.values().filter(|row| belongs(&row.key)).cloned().collect())
@@ -134,20 +134,12 @@ impl LeaseStore for MemoryLeaseStore {
         })
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write_as_holder(held, |_| ())
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         self.write_as_holder(held, |row| renewal.clone().apply_to(row))
     }
 
     fn keeps_weights(&self) -> bool {
         true
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.write_as_holder(held, |row| Renewal::from_checkpoint(checkpoint).apply_to(row))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -320,10 +320,6 @@ impl PostgresLeaseStore {
 }
 
 impl LeaseStore for PostgresLeaseStore {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move { Ok(self.table.read(consumer, &[stream.into()]).await?.pop().unwrap_or_default()) })
     }
@@ -346,20 +342,12 @@ impl LeaseStore for PostgresLeaseStore {
         })
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(async move { self.renew_with(held, &Renewal::default()).await })
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         Box::pin(self.write_as_holder(held, RowChange::Renew(&held.owner, renewal)))
     }
 
     fn keeps_weights(&self) -> bool {
         true
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        Box::pin(async move { self.renew_with(held, &Renewal::from_checkpoint(checkpoint)).await })
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

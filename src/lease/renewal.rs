@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Renewal {
-    /// The new checkpoint, stored in the same way as by [`LeaseStore::checkpoint`](crate::LeaseStore::checkpoint).
+    /// Stored as [`Lease::checkpoint`].
     pub checkpoint: Option<Checkpoint>,
     /// Stored as [`Lease::quiet`]. Other writes should keep the mark.
     pub quiet: Option<QuietMark>,

@@ -183,8 +183,8 @@ impl Table {
 }
 
 impl LeaseStore for Table {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.call(self.rows.leases(consumer, stream), |_, _| ())
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        self.call(self.rows.read_leases(consumer, stream), |_, _| ())
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
@@ -195,13 +195,9 @@ impl LeaseStore for Table {
         })
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.call(self.rows.renew(held), |_, _| ())
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.call(self.rows.checkpoint(held, checkpoint), move |checker, answer| {
-            if let Write::Applied(()) = answer {
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.call(self.rows.renew_with(held, renewal), move |checker, answer| {
+            if let (Write::Applied(()), Some(checkpoint)) = (answer, &renewal.checkpoint) {
                 checker.stored(held, checkpoint);
             }
         })

@@ -8,7 +8,7 @@ use std::sync::{
 use super::row::{self, OWNER_ONE, OWNER_TWO, TestRow, after};
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
 };
 
@@ -41,20 +41,16 @@ impl LostAnswer {
 }
 
 impl LeaseStore for LostAnswer {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.store.leases(consumer, stream)
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        self.store.read_leases(consumer, stream)
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         self.forward_write(self.store.take(take))
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.forward_write(self.store.renew(held))
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.forward_write(self.store.checkpoint(held, checkpoint))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.forward_write(self.store.renew_with(held, renewal))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -12,7 +12,7 @@ const APPLIED: Write = Write::Applied(());
 /// Runs the contract tests for the writes of a lease's holder: renewals, checkpoints and releases.
 pub(super) async fn run(store: &dyn LeaseStore) {
     every_applied_write_moves_the_counter_by_one(store).await;
-    a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store).await;
+    a_renewal_stores_its_mark(store).await;
     a_weight_rides_on_a_checkpoint_and_ends_with_its_owner(store).await;
     a_checkpoint_survives_renewals_release_and_take(store).await;
     a_checkpoint_is_replaced_whatever_it_was(store).await;
@@ -49,18 +49,21 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
     assert_eq!(row.lease().await, expected, "a release changes nothing else");
 }
 
-/// Checks that a renewal with a `QuietMark` renews the lease and changes nothing else. Storing the mark is optional.
-async fn a_quiet_renewal_is_a_renewal_that_may_keep_its_mark(store: &dyn LeaseStore) {
+/// Checks that a renewal with a `QuietMark` stores the mark, and that later renewals and a release keep it.
+pub(super) async fn a_renewal_stores_its_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a quiet mark");
     let held = row.acquire(OWNER_ONE).await;
     let (before, mark) = (row.lease().await, QuietMark::from(&*format!("quiet/1 {} 7 after 5", held.epoch)));
     let renewal = Renewal::default().with_quiet(Some(mark.clone()));
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(APPLIED)));
     let marked = row.lease().await;
-    let quiet = marked.quiet.as_ref().map(|_| mark.clone());
-    assert_eq!(marked, Lease { counter: before.counter + 1, quiet, ..before }, "it changes nothing else");
+    assert_eq!(marked.quiet, Some(mark), "a store keeps the mark");
+    let expected = Lease { counter: before.counter + 1, quiet: marked.quiet.clone(), ..before };
+    assert_eq!(marked, expected, "it changes nothing else");
 
+    assert!(matches!(store.checkpoint(&held, &after("6")).await, Ok(APPLIED)));
     assert_eq!(row.release(&held).await, APPLIED);
+    assert_eq!(row.lease().await.quiet, marked.quiet, "other writes keep the mark");
     assert!(matches!(store.renew_with(&held, &renewal).await, Ok(Write::Refused(Some(_)))));
 }
 

@@ -67,20 +67,17 @@ impl fmt::Debug for FaultyStore {
 }
 
 impl LeaseStore for FaultyStore {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.meets("leases", "", self.store.leases(consumer, stream))
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        self.meets("leases", "", self.store.read_leases(consumer, stream))
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         self.meets("take", take.key.shard.as_str(), self.store.take(take))
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.meets("renew", held.key.shard.as_str(), self.store.renew(held))
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.meets("checkpoint", held.key.shard.as_str(), self.store.checkpoint(held, checkpoint))
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        let call = if renewal.checkpoint.is_some() { "checkpoint" } else { "renew" };
+        self.meets(call, held.key.shard.as_str(), self.store.renew_with(held, renewal))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -17,7 +17,7 @@ use crate::{
 struct SharedTable(MemoryLeaseStore);
 
 impl LeaseStore for SharedTable {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         async move {
             let rows = self.0.leases(consumer, stream).await?.into_iter();
             let marked = rows.map(|row| {
@@ -33,12 +33,8 @@ impl LeaseStore for SharedTable {
         self.0.take(take)
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.0.renew(held)
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.0.checkpoint(held, checkpoint)
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
+        self.0.renew_with(held, renewal)
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

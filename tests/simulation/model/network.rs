@@ -243,10 +243,6 @@ fn at_once<T>(answer: StoreFuture<'_, T>) -> Result<T, StoreError> {
 }
 
 impl<R: Rows> LeaseStore for NetworkedTable<R> {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         let (consumer, stream) = (consumer.to_owned(), stream.to_owned());
         self.call(TableOp::Leases, None, move |rows| at_once(rows.read_leases(&consumer, &stream)))
@@ -275,20 +271,10 @@ impl<R: Rows> LeaseStore for NetworkedTable<R> {
         .boxed()
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        let sending = held.clone();
-        self.write(TableOp::Renew, held, move |rows| at_once(rows.renew(&sending)))
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         let (sending, renewal) = (held.clone(), renewal.clone());
         let op = if renewal.checkpoint.is_some() { TableOp::Checkpoint } else { TableOp::Renew };
         self.write(op, held, move |rows| at_once(rows.renew_with(&sending, &renewal)))
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        let (sending, checkpoint) = (held.clone(), checkpoint.clone());
-        self.write(TableOp::Checkpoint, held, move |rows| at_once(rows.checkpoint(&sending, &checkpoint)))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

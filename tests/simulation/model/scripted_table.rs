@@ -95,10 +95,6 @@ impl ScriptedTable {
 }
 
 impl LeaseStore for ScriptedTable {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         self.call((TableOp::Leases, None, String::new()), self.rows.read_leases(consumer, stream))
     }
@@ -133,10 +129,6 @@ impl LeaseStore for ScriptedTable {
         self.call((TableOp::Take, Some(&take.key.shard), take.owner.to_string()), taken)
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.call((TableOp::Renew, Some(&held.key.shard), String::new()), self.rows.renew(held))
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         let (op, what) = match &renewal.checkpoint {
             Some(checkpoint) => (TableOp::Checkpoint, checkpoint.to_string()),
@@ -147,11 +139,6 @@ impl LeaseStore for ScriptedTable {
 
     fn keeps_weights(&self) -> bool {
         self.rows.keeps_weights()
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        let answer = self.rows.checkpoint(held, checkpoint);
-        self.call((TableOp::Checkpoint, Some(&held.key.shard), checkpoint.to_string()), answer)
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

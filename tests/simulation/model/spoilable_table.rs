@@ -77,10 +77,6 @@ impl SpoilableTable<RecordedTable> {
 }
 
 impl<S: LeaseStore> LeaseStore for SpoilableTable<S> {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         async move {
             let mut leases = Leases::default();
@@ -98,20 +94,12 @@ impl<S: LeaseStore> LeaseStore for SpoilableTable<S> {
         self.write(&take.key, self.rows.take(take))
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write(&held.key, self.rows.renew(held))
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         self.write(&held.key, self.rows.renew_with(held, renewal))
     }
 
     fn keeps_weights(&self) -> bool {
         self.rows.keeps_weights()
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.write(&held.key, self.rows.checkpoint(held, checkpoint))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {

@@ -274,8 +274,8 @@ impl ObservedTable {
 }
 
 impl LeaseStore for ObservedTable {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.0.leases(consumer, stream)
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        self.0.read_leases(consumer, stream)
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
@@ -292,10 +292,6 @@ impl LeaseStore for ObservedTable {
         })
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.show(self.0.renew(held), |oracle, ()| oracle.renewed(held))
-    }
-
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         self.show(self.0.renew_with(held, renewal), |oracle, ()| {
             // The next reader opens at the time of a mark.
@@ -304,13 +300,6 @@ impl LeaseStore for ObservedTable {
             if let Some(place) = renewal.checkpoint.clone().or(until.map(Checkpoint::Since)) {
                 oracle.wrote(held.key.shard.as_str(), &held.owner, &place);
             }
-        })
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.show(self.0.checkpoint(held, checkpoint), |oracle, ()| {
-            oracle.renewed(held);
-            oracle.wrote(held.key.shard.as_str(), &held.owner, checkpoint);
         })
     }
 

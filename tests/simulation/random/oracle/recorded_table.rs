@@ -51,18 +51,12 @@ impl RecordedTable {
 }
 
 impl LeaseStore for RecordedTable {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        self.rows.leases(consumer, stream)
+    fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        self.rows.read_leases(consumer, stream)
     }
 
     fn take<'a>(&'a self, take: &'a Take) -> StoreFuture<'a, Write<Lease>> {
         self.show(self.rows.take(take), Oracle::taken)
-    }
-
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.show(self.rows.renew(held), move |oracle, ()| {
-            oracle.holds(held);
-        })
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
@@ -72,10 +66,6 @@ impl LeaseStore for RecordedTable {
                 oracle.holds(held);
             }
         })
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
-        self.show(self.rows.checkpoint(held, checkpoint), move |oracle, ()| oracle.stored(held, checkpoint))
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
