@@ -36,9 +36,6 @@ pub use self::cloudwatch::{LogEvent, cloudwatch_logs};
 #[cfg(any(feature = "gzip", feature = "zstd"))]
 pub use self::compressed::{DECOMPRESSION_LIMIT, decompress, decompress_at_most};
 #[cfg(feature = "dynamodb-changes")]
-#[expect(deprecated, reason = "programs use it")]
-pub use self::dynamodb::dynamodb_change;
-#[cfg(feature = "dynamodb-changes")]
 pub use self::dynamodb::{ChangeKind, PlainChange, TableChange, table_change};
 pub use self::error::PayloadError;
 #[cfg(feature = "glue")]

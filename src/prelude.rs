@@ -64,8 +64,6 @@
 
 pub use futures::{FutureExt, SinkExt, Stream, StreamExt, TryFutureExt, TryStreamExt, future, sink, stream};
 
-/// The former name of [`ChunkStreamExt`]. Use `ChunkStreamExt` in new code.
-pub use crate::ChunkStreamExt as StreamTimeoutExt;
 pub use crate::{
     Acker, Batch, BatchFailures, Batches, ChunkStreamExt, CloseReport, Closer, Commit, ConnectedKinesisBroker,
     Delivery, DeliveryStreamExt, ErrorClass, FanOut, HandlerError, KinesisBroker, KinesisError, KinesisPosition,

@@ -1,7 +1,7 @@
 //! Defines which global options each command uses.
 //!
-//! Existing command lines may pass any global option to any command, because released versions allow it. So a command
-//! still accepts an option that it does not use, but hides it in the help, and prints a note on stderr if it is on the
+//! Any command accepts any global option, so that a script or a shell alias can pass the same options to all commands.
+//! A command hides the options that it does not use in its help, and prints a note on stderr for each that is on the
 //! command line. An option that another option overrides is also accepted with a note, unless ignoring it would modify
 //! the wrong leases.
 

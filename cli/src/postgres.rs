@@ -28,6 +28,6 @@ impl From<String> for ConnectionString {
 
 impl fmt::Debug for ConnectionString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Connection").finish_non_exhaustive()
+        f.debug_tuple("ConnectionString").finish_non_exhaustive()
     }
 }

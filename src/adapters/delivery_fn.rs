@@ -42,6 +42,6 @@ impl<T> DeliveryFn<T, KeyHash> {
 
 impl<T, R> fmt::Debug for DeliveryFn<T, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Measure")
+        f.write_str("DeliveryFn(..)")
     }
 }

@@ -167,8 +167,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         MapRetrying::new(self, calls)
     }
 
-    /// Like [`Subscription::close_on`](crate::Subscription::close_on), for use after `decode_each`, `split_each`,
-    /// `filter_acking` or `map_retrying`.
+    /// Like [`Subscription::close_on`](crate::Subscription::close_on), for use after `tolerant_with`, `decode_each`,
+    /// `split_each`, `filter_acking` or `map_retrying`.
     ///
     /// # Panics
     ///
@@ -180,19 +180,6 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     {
         self.subscription().spawn_close_on(signal);
         self
-    }
-
-    /// Like [`Subscription::close_on_signals`](crate::Subscription::close_on_signals), for use after `tolerant`,
-    /// `decode_each`, `split_each`, `filter_acking` or `map_retrying`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KinesisError::Invalid`] if the operating system refuses to install a signal handler.
-    fn close_on_signals(self) -> Result<Self, KinesisError>
-    where
-        Self: Closable,
-    {
-        self.subscription().register_for_signals().map(|()| self)
     }
 
     /// Runs up to `n` futures concurrently, at most one for each partition key, and yields their results as they

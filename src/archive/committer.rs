@@ -24,9 +24,6 @@ use crate::{
     error::{KinesisError, chain::ErrorChain, service::StoreError},
 };
 
-/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
-const LOG_TARGET: &str = "kinesis_stream::archive::commits";
-
 /// The maximum number of concurrent object store requests across all commits. It is below the usual limit on open
 /// files.
 const MAX_TOTAL_REQUESTS: usize = 512;
@@ -143,7 +140,6 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
             Err(failure) => {
                 let (stream, error) = (shard.stream(), ErrorChain(&failure));
                 tracing::warn!(
-                    target: LOG_TARGET,
                     %stream, shard = %shard.id(), %error, "a commit to the archive failed; its records are read again"
                 );
                 if failure.may_need_operator() {
@@ -161,7 +157,6 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         let files = open.len();
         if open.hit_memory_limit && !self.warned_memory_limit.swap(true, Relaxed) {
             tracing::warn!(
-                target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached its share of `max_total_bytes`: it commits smaller files. For larger ones, raise \
                  the limit, or use fewer partitions"
@@ -169,7 +164,6 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         }
         if files >= self.files.max_open && !self.warned_file_limit.swap(true, Relaxed) {
             tracing::warn!(
-                target: LOG_TARGET,
                 stream = %shard.stream(), shard = %shard.id(), files,
                 "a shard has reached `max_files`: it commits small files. Raise the limit, or use fewer partitions"
             );
@@ -185,7 +179,6 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
             && !self.warned_shadowed_field.swap(true, Relaxed)
         {
             tracing::warn!(
-                target: LOG_TARGET,
                 stream = %shard.stream(), name,
                 "a field of the items has the name of a folder: query engines show the value of the folder in its \
                  place. Rename the folder, with `hourly`, `daily` or `partition_by`"

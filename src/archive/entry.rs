@@ -49,9 +49,7 @@ impl Entry {
     /// Parses an entry of a shard's archive log. The version is checked first, so that an entry from a newer release is
     /// not reported as malformed. The error text includes the remedy.
     pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
-        // `expecting` is part of the error text that users see.
         #[derive(Deserialize)]
-        #[serde(expecting = "struct Mark")]
         struct EntryVersion {
             version: u32,
         }

@@ -41,8 +41,7 @@ pub(crate) struct AwsOverrides {
 
 impl fmt::Debug for AwsOverrides {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The label is part of a warning that users see, so it does not follow the name of the type.
-        f.debug_struct("Access")
+        f.debug_struct("AwsOverrides")
             .field("endpoint", &self.endpoint.as_deref().map(strip_userinfo))
             .field("region", &self.region)
             .field("test_credentials", &self.test_credentials)

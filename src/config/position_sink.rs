@@ -101,6 +101,6 @@ impl PartialEq for BuiltInSink {
 
 impl fmt::Debug for BuiltInSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OwnSink(..)")
+        f.write_str("BuiltInSink(..)")
     }
 }

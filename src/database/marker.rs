@@ -30,9 +30,6 @@ use crate::{
     position::resume::SinkKey,
 };
 
-/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
-const LOG_TARGET: &str = "kinesis_stream::database::mark";
-
 /// The base timeout for the second `lock` in a transaction. Ten times the duration of `begin` and the first `lock` is
 /// added. A `lock` that takes longer may be blocked by its own transaction.
 const RELOCK_BASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -93,7 +90,6 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         }
         if state.marker.is_some() {
             tracing::warn!(
-                target: LOG_TARGET,
                 stream = key.stream(),
                 shard = key.shard(),
                 "the function of an earlier process has committed its transaction: the rows of one batch may be \
@@ -128,7 +124,6 @@ impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
         table.markers.relock_failures.fetch_max(failures + 1, Relaxed);
         if should_disable && table.markers.is_enabled.set(false).is_ok() {
             tracing::info!(
-                target: LOG_TARGET,
                 "a second `lock` does not return what its transaction has stored, so the sink cannot check that its \
                  function leaves the transaction open"
             );

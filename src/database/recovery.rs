@@ -25,7 +25,7 @@ const RETRY_THRESHOLD: u32 = 3;
 const MAX_FOREIGN_KEY_ATTEMPTS: u32 = 5;
 
 /// Why a transaction failed.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultKind {
     /// The database is unavailable. The transaction may have taken effect.
     Outage,
@@ -62,32 +62,6 @@ pub(crate) enum FaultKind {
     NotAtomic,
     /// The stored position or claim differs from the value that this instance last wrote.
     Stale,
-}
-
-/// Programs see these labels in the `Debug` output of a `DatabaseFault`, so the labels do not follow the variant names.
-impl fmt::Debug for FaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let label = match self {
-            Self::Outage => "Outage",
-            Self::Conflict => "Conflict",
-            Self::TooLarge => "TooLarge",
-            Self::BadRow => "Row",
-            Self::RepeatedKey => "KeyTwice",
-            Self::UniqueViolation => "KeyTaken",
-            Self::ForeignKeyViolation => "Dangling",
-            Self::NoPartition => "Unplaced",
-            Self::RowOrSetup => "RowOrSetup",
-            Self::Unknown => "Unknown",
-            Self::Rejected => "Rejected",
-            Self::Overloaded(delay) => return f.debug_tuple("Overloaded").field(delay).finish(),
-            Self::Panicked => "Panicked",
-            Self::Denied => "Denied",
-            Self::Setup => "Setup",
-            Self::NotAtomic => "Broken",
-            Self::Stale => "Stale",
-        };
-        f.write_str(label)
-    }
 }
 
 /// An error together with its classification.

@@ -43,9 +43,6 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The log target. Users filter logs by target, so it is fixed and does not follow the module path.
-const LOG_TARGET: &str = "kinesis_stream::adapters::transactions";
-
 const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed \
                                 a limit of the server, such as max_allowed_packet";
 
@@ -263,7 +260,7 @@ impl WriteLoopState {
             }
             RecoveryAction::Rewind => {
                 tracing::warn!(
-                    target: LOG_TARGET, stream = %shard.stream(), shard = %shard.id(), %reason,
+                    stream = %shard.stream(), shard = %shard.id(), %reason,
                     "the shard is claimed again"
                 );
                 shard.on_call_failure(&reason);
@@ -293,7 +290,7 @@ impl WriteLoopState {
         };
         if !self.logged_faults.contains(&fault) {
             self.logged_faults.push(fault);
-            tracing::warn!(target: LOG_TARGET, stream = %shard.stream(), error = %reason.redacted(), "{message}");
+            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{message}");
         }
     }
 

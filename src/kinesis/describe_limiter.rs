@@ -23,9 +23,6 @@ use crate::{
     kinesis::{Service, StreamStatus, StreamSummary},
 };
 
-/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::kinesis::describes";
-
 /// How long throttled calls are retried. At the account's rate limit, this is enough for 12,000 subscriptions to start.
 const THROTTLE_RETRY_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -95,7 +92,6 @@ impl DescribeLimiter {
                 Err(failure) if failure.kind() == FailureKind::Throttled && !remaining.is_zero() => {
                     if !has_warned {
                         tracing::warn!(
-                            target: LOG_TARGET,
                             stream, error = %ErrorChain(failure),
                             "the start is throttled; the library repeats the call for up to ten minutes"
                         );

@@ -80,7 +80,7 @@ pub(crate) struct SubscribeResponse {
 
 impl fmt::Debug for SubscribeResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscribed").field("now", &self.service_time).finish_non_exhaustive()
+        f.debug_struct("SubscribeResponse").field("service_time", &self.service_time).finish_non_exhaustive()
     }
 }
 

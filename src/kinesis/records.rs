@@ -200,7 +200,7 @@ impl PageRecords {
 /// Omits the payload.
 impl fmt::Debug for PageRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Records")
+        f.debug_struct("PageRecords")
             .field("records", &self.len())
             .field("bytes", &self.buffer.len())
             .finish_non_exhaustive()

@@ -133,21 +133,6 @@ pub fn table_change(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<TableChange
     Ok(change)
 }
 
-/// Decodes a change to a DynamoDB table, and converts the images to `T` with [`serde_dynamo`].
-///
-/// Binary attributes keep one layer of Base64. A number that is not a 64-bit integer is rounded to an `f64`.
-///
-/// # Errors
-///
-/// Returns [`PayloadError::Malformed`] if the payload has another format, or if an image cannot be converted to `T`.
-#[deprecated(note = "it rounds numbers and leaves binary attributes in Base64; use `table_change(payload)?.typed()`, \
-                     and do not decode binary attributes again")]
-pub fn dynamodb_change<T: DeserializeOwned>(
-    payload: &(impl AsRef<[u8]> + ?Sized),
-) -> Result<TableChange<T>, PayloadError> {
-    parse(payload.as_ref())?.convert(serde_dynamo::from_item)
-}
-
 impl TableChange<Item> {
     /// Converts the images to `T`.
     ///

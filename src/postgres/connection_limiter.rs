@@ -18,9 +18,6 @@ use tokio::{
 
 use crate::util::pool_wait::track_pool_wait;
 
-/// Users filter logs by target, so the target is fixed instead of following this module's path.
-const LOG_TARGET: &str = "kinesis_stream::postgres::places";
-
 /// How long a permit stays suspended.
 const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 
@@ -72,7 +69,6 @@ impl ConnectionLimiter {
         }
         if !self.has_warned.swap(true, Relaxed) {
             tracing::warn!(
-                target: LOG_TARGET,
                 "PostgreSQL refuses more connections, so calls share fewer: lower max_connections(), or raise the \
                  limit of the server or the role"
             );

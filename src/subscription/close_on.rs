@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::select;
 
-use super::{signals::ShutdownListener, stream::Subscription, tolerant::Tolerant};
+use super::{signals::ShutdownListener, stream::Subscription};
 use crate::{error::KinesisError, state::lifecycle::CloseCause};
 
 impl Subscription {
@@ -88,17 +88,5 @@ impl Subscription {
     pub(crate) fn register_for_signals(&self) -> Result<(), KinesisError> {
         ShutdownListener::global()?.register(self.context());
         Ok(())
-    }
-}
-
-impl<F> Tolerant<F> {
-    /// See [`Subscription::close_on`].
-    ///
-    /// # Panics
-    ///
-    /// Panics outside of a tokio runtime.
-    pub fn close_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        self.get_ref().spawn_close_on(signal);
-        self
     }
 }

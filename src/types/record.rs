@@ -237,7 +237,7 @@ pub(crate) struct RetainedRecord {
 impl fmt::Debug for RetainedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = ByteCount(self.payload.len());
-        f.debug_struct("Kept")
+        f.debug_struct("RetainedRecord")
             .field("sequence_number", &self.extended_sequence_number())
             .field("payload", &bytes)
             .finish_non_exhaustive()

@@ -25,8 +25,7 @@ pub(super) struct RedrivePublisher {
     sinks: Mutex<HashMap<String, PublishSink>>,
     linger: Duration,
     in_flight: AtomicUsize,
-    /// Whether `PutRecords` was denied, so that records are sent with `PutRecord`. Earlier releases required only the
-    /// `PutRecord` permission.
+    /// Whether `PutRecords` was denied, so that records are sent with `PutRecord`.
     is_batching_denied: AtomicBool,
 }
 

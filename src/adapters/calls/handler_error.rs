@@ -41,16 +41,10 @@ pub struct HandlerError(ClassifiedError);
 
 /// The source of a [`HandlerError`], which holds its class and reason. It is a separate type because `anyhow` and
 /// `#[error(transparent)]` hide the type of an error, but not the type of its source.
+#[derive(Debug)]
 struct ClassifiedError {
     class: FailureClass,
     reason: BoxedCause,
-}
-
-/// Programs see these labels in the `Debug` output of a [`HandlerError`], so the labels do not follow the names above.
-impl fmt::Debug for ClassifiedError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Marked").field("meaning", &self.class).field("reason", &self.reason).finish()
-    }
 }
 
 /// How a step handles a call that did not succeed.

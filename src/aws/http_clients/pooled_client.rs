@@ -11,9 +11,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{aws::config::strip_userinfo, util::mutex::lock};
 
-/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::aws::http_clients::member";
-
 /// An HTTP client that is used for only one host, so that it has a single HTTP/2 connection.
 #[derive(Debug)]
 pub(super) struct PooledClient {
@@ -89,7 +86,6 @@ impl PooledClient {
 
     pub(super) fn warn_dead_connection(&self, silence: Duration, calls: usize) {
         tracing::warn!(
-            target: LOG_TARGET,
             endpoint = %strip_userinfo(&self.origin), ?silence, calls,
             "a connection is dead: it has no response, so it is replaced. If this repeats, look for a NAT gateway, \
              firewall or proxy that drops connections"

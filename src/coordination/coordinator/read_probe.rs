@@ -21,9 +21,6 @@ use crate::{
     types::id::ShardId,
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::coordination::coordinator::trial";
-
 /// A read probe fails if it gets no response within this time.
 const READ_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,11 +48,11 @@ pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
         Ok(ReadProbeOutcome::ReadSucceeded) => context.read_health.on_read_success(),
         Ok(ReadProbeOutcome::RequestAccepted) => context.read_health.on_empty_probe_success(),
         Err(error) => {
-            tracing::warn!(target: LOG_TARGET, %shard, error, "this instance still cannot read");
+            tracing::warn!(%shard, error, "this instance still cannot read");
             return context.read_health.on_read_failure(Instant::now());
         }
     }
-    tracing::info!(target: LOG_TARGET, %shard, "this instance may be able to read again");
+    tracing::info!(%shard, "this instance may be able to read again");
     context.wakeups.request_pass();
 }
 

@@ -12,9 +12,6 @@ use crate::{
     lease::Lease,
 };
 
-/// Users filter logs by target, so the target does not follow the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::coordination::planner::namesake";
-
 /// Advice for error messages: a name collision looks like a recreated stream, and this text explains the fix.
 pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
                                  overwrite each other's checkpoints: subscribe to all but one by their ARNs";
@@ -53,7 +50,7 @@ impl NameCollisionCheck {
             Self::None => *self = Self::SeenSince(table.read_at),
             Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
                 tracing::error!(
-                    target: LOG_TARGET, error = %ErrorChain(&error),
+                    error = %ErrorChain(&error),
                     "the leases belong to another stream: shards are not read"
                 );
                 *self = Self::Reported;

@@ -264,8 +264,8 @@ async fn load_client(overrides: AwsOverrides) -> Result<ConfiguredClient, StoreE
 impl fmt::Debug for ClientSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Given { overrides, .. } => f.debug_tuple("Client").field(overrides).finish(),
-            Self::Configured { overrides, .. } => f.debug_tuple("Config").field(overrides).finish(),
+            Self::Given { overrides, .. } => f.debug_tuple("Given").field(overrides).finish(),
+            Self::Configured { overrides, .. } => f.debug_tuple("Configured").field(overrides).finish(),
             Self::StandardChain(chain) => f.debug_tuple("StandardChain").field(&chain.overrides).finish(),
         }
     }

@@ -8,9 +8,6 @@ use http::Uri;
 
 use crate::lease::Endpoints;
 
-/// The log target. It is fixed instead of following the module path, because users filter logs by target.
-const LOG_TARGET: &str = "kinesis_stream::lease::dynamodb::mismatch";
-
 /// Records the endpoint that a scan is sent to. On the first scan, warns if the table is on AWS but Kinesis is not.
 /// Such a run against an emulator could erase the checkpoints of a deployed consumer.
 ///
@@ -22,7 +19,6 @@ pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explic
     let Some(kinesis_endpoint) = endpoints.kinesis.get() else { return };
     if is_first && !is_explicit && is_on_aws(table_endpoint) && !is_on_aws(kinesis_endpoint) {
         tracing::warn!(
-            target: LOG_TARGET,
             table,
             table_endpoint,
             kinesis_endpoint,

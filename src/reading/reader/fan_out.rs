@@ -30,9 +30,6 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::reading::reader::pushed";
-
 /// The delay after a refused subscription. Kinesis allows one such call per second for each shard.
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
@@ -233,7 +230,7 @@ impl ShardReader {
         if !is_expected {
             return self.handle_failure(failure, sent_at);
         }
-        tracing::debug!(target: LOG_TARGET, error = %failure, "the subscription to the shard ended");
+        tracing::debug!(error = %failure, "the subscription to the shard ended");
         self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
         ReadStep::Retry
     }
@@ -295,7 +292,6 @@ impl ShardReader {
     fn fall_back_to_polling(&mut self, failure: &ServiceFailure) -> ReadStep {
         if self.context.fan_out_consumer.switch_to_polling() {
             tracing::warn!(
-                target: LOG_TARGET,
                 error = %ErrorChain(failure),
                 "the service keeps refusing enhanced fan-out, so the subscription polls until it ends"
             );

@@ -23,9 +23,6 @@ use crate::{
     state::{shard::ShardCounts, traces},
 };
 
-/// A fixed log target. Users filter logs by target, so it must not change with the path of this module.
-const LOG_TARGET: &str = "kinesis_stream::reading::reader::call";
-
 /// The maximum number of times that a read's record limit is halved. It reduces 10,000 records to one.
 const MAX_HALVINGS: u32 = MAX_READ_RECORDS.ilog2();
 
@@ -105,7 +102,7 @@ impl ShardReader {
     /// for capacity for all of `bytes`.
     fn discard_oversized_response(&mut self, limit: u32, bytes: usize) -> ReadStep {
         tracing::debug!(
-            target: LOG_TARGET, bytes, "a response is far larger than expected, so it is read again once there is room"
+            bytes, "a response is far larger than expected, so it is read again once there is room"
         );
         self.shard.record_refused_page(limit, bytes);
         self.shard.update_counts(ShardCounts::clear_unanswered);

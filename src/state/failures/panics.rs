@@ -8,9 +8,6 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
-/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
-const LOG_TARGET: &str = "kinesis_stream::state::panics";
-
 /// The payload of a panic.
 pub(crate) type PanicPayload = Box<dyn Any + Send>;
 
@@ -86,7 +83,6 @@ pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>
     // then panics at the call's next timer. The record is not at fault, and no setting would help.
     if !context.lifecycle.is_over() {
         tracing::error!(
-            target: LOG_TARGET,
             stream = %context.stream, consumer = %context.consumer, shard = %call.shard, sequence_number = %call.first,
             last_of_batch = call.last.map(tracing::field::display), error = ?reason.redacted(), "{message}"
         );

@@ -22,9 +22,6 @@ use crate::{
     wire::hash_keys::ShardHashRange,
 };
 
-/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
-const LOG_TARGET: &str = "kinesis_stream::state::distribution";
-
 /// The minimum time between two describe calls. All readers share each call.
 const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -56,7 +53,7 @@ impl KeyDistribution {
     pub(crate) fn on_described(&self, stream: &str, summary: &StreamSummary) {
         if summary.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                target: LOG_TARGET, %stream,
+                %stream,
                 "the stream ignores partition keys: its record distribution strategy is AUTO, so the records of a key \
                  have no order, and `discard_foreign_hash_keys` discards nothing (logged once)"
             );
@@ -108,7 +105,7 @@ impl KeyDistribution {
         if allows {
             self.first_discard.call_once(|| {
                 tracing::warn!(
-                    target: LOG_TARGET, %stream,
+                    %stream,
                     "user records of other shards are discarded: unless the KPL wrote them around a split or merge, \
                      they are lost. `foreign_hash_keys` in `stats()` counts them (logged once)"
                 );
@@ -129,7 +126,7 @@ impl KeyDistribution {
         };
         self.first_failure.call_once(|| {
             tracing::warn!(
-                target: LOG_TARGET, %stream, %error,
+                %stream, %error,
                 "user records of other shards are delivered: the stream could not be described, and may ignore \
                  partition keys (logged once)"
             );

@@ -11,9 +11,6 @@ use tokio::{
 
 use crate::{error::service::ServiceFailure, kinesis::Service};
 
-/// The log target. It is fixed because users' log filters refer to it, even if this module moves.
-const LOG_TARGET: &str = "kinesis_stream::state::retention";
-
 /// How long a successful response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
@@ -49,7 +46,7 @@ impl RetentionCache {
             return response;
         }
         let failed = |failure: ServiceFailure| {
-            tracing::debug!(target: LOG_TARGET, %stream, %failure, "the retention could not be read");
+            tracing::debug!(%stream, %failure, "the retention could not be read");
             RetentionUnavailable
         };
         let call = tokio::time::timeout(FAILURE_TTL, service.describe(stream));

@@ -21,9 +21,6 @@ use crate::{
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
 
-/// The log target. Users' filters refer to it, so it stays fixed even if the module moves.
-const LOG_TARGET: &str = "kinesis_stream::state::shard::ack_side";
-
 impl Shard {
     /// Checks the next record against the `acks/1` mark inherited from the previous owner, and settles the record
     /// without a delivery if the mark lists it as settled.
@@ -107,7 +104,7 @@ impl Shard {
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
         let message = "the remembered acks are discarded: the records after the checkpoint repeat";
         let severity = self.context.warnings.severity(WarningCause::for_message(message));
-        log_failure!(severity, target: LOG_TARGET, shard = %self.id, cause, "{message}");
+        log_failure!(severity, shard = %self.id, cause, "{message}");
     }
 
     /// Logs a warning if the last stored `acks/1` mark could not list all settled records, so that the next owner
@@ -117,7 +114,7 @@ impl Shard {
             self.with_lock(|inner| inner.term.as_ref()?.acks.as_deref().map(RememberedAcks::truncated_count));
         if let Some(repeats) = truncated.filter(|truncated| *truncated > 0) {
             tracing::warn!(
-                target: LOG_TARGET, shard = %self.id, repeats,
+                shard = %self.id, repeats,
                 "not all acks fit into the lease row: the next holder repeats the newest settled records, because too \
                  many unsettled ones lie between them"
             );

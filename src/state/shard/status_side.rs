@@ -20,9 +20,6 @@ use crate::{
     },
 };
 
-/// The log target. Users' filters refer to it, so it stays fixed even if the module moves.
-const LOG_TARGET: &str = "kinesis_stream::state::shard::store_side";
-
 impl Shard {
     /// Returns a snapshot of the shard for [`SubscriptionStats`](crate::SubscriptionStats).
     pub(crate) fn stats(&self) -> ShardStats {
@@ -120,7 +117,7 @@ impl Shard {
         let is_signal = self.context.lifecycle.close_request().is_some_and(|request| request.is_signal);
         if settings.retries.max_attempts.is_some() && !is_signal && self.has_failed_record() {
             tracing::warn!(
-                target: LOG_TARGET, shard = %self.id,
+                shard = %self.id,
                 "a failed record is left to the next start, which counts its attempts anew: if every run ends before \
                  that record has exhausted them, the checkpoint never passes it. End a job with `stop_at_tip()`, or \
                  `reject` the record"
@@ -165,7 +162,7 @@ impl Shard {
              raise `drain_timeout`"
         };
         let severity = self.context.warnings.severity(WarningCause::for_message(message));
-        log_failure!(severity, target: LOG_TARGET, shard = %self.id, open, "{message}");
+        log_failure!(severity, shard = %self.id, open, "{message}");
     }
 
     /// Logs that the drain timed out before a dead letter was written. `open` is the number of deliveries in flight.
@@ -176,7 +173,7 @@ impl Shard {
         let error = self.context.dead_letter_failure().map(tracing::field::display);
         let severity = self.context.warnings.severity(WarningCause::for_message(message));
         log_failure!(
-            severity, target: LOG_TARGET, shard = %self.id, open, dead_letter = %destination, error, "{message}"
+            severity, shard = %self.id, open, dead_letter = %destination, error, "{message}"
         );
     }
 
@@ -189,7 +186,7 @@ impl Shard {
         if let Some(elapsed) = elapsed {
             let last_throttle = self.with_lock(|inner| inner.counts.last_throttle());
             tracing::warn!(
-                target: LOG_TARGET, stream = %self.context.stream, shard = %self.id, lasted = ?elapsed, last_throttle,
+                stream = %self.context.stream, shard = %self.id, lasted = ?elapsed, last_throttle,
                 "the reads of a shard have had no answer for long: they are throttled, hang or fail, or an \
                  exactly-once sink has not said where to resume; `stats()` shows when one succeeds"
             );

@@ -103,7 +103,7 @@ pub(super) fn visit_fields<'a>(mut message: &'a [u8], mut visit: impl FnMut(u64,
 }
 
 /// Consumes one protobuf field from `input`, and returns its number and value. Returns `None` if the field is malformed
-/// or uses the deprecated group encoding.
+/// or uses the obsolete group encoding.
 pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue<'a>)> {
     let tag = read_varint(input)?;
     let (number, wire_type) = (tag >> 3, tag & 7);
