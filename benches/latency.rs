@@ -100,7 +100,8 @@ async fn compare(
         let bare = Arc::clone(&setup).bare(interval, Count::clone(&there)).await?;
         consumers.push((millis.to_string(), "bare loop", bare, there));
     }
-    let (count, pushes) = (Count::default(), KinesisStream::reliable(&setup.stream).fan_out(FanOut::registered("bench")));
+    let (count, pushes) =
+        (Count::default(), KinesisStream::reliable(&setup.stream).fan_out(FanOut::registered("bench")));
     let library = Arc::clone(&setup).library(pushes, Count::clone(&count)).await?;
     consumers.push(("pushed".to_owned(), "this library", library, count));
     let began = Instant::now();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Result;
-use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, KinesisPosition, KinesisStream, prelude::*};
+use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, KinesisStream, prelude::*};
 use kinesis_stream_testing::{DynamoDb, Emulator, Harness};
 use tokio::{task::JoinSet, time::sleep};
 

@@ -4,12 +4,7 @@
 //! [`FaultKind`] describes only the code, and [`choose_recovery`] also considers the results of halving, retries and
 //! trials.
 
-use std::{
-    error::Error,
-    fmt::{self, Display},
-    iter,
-    time::Duration,
-};
+use std::{error::Error, fmt::Display, iter, time::Duration};
 
 use crate::{
     adapters::process::trials::TrialStrategy, config::redelivery::NackReason, delivery::step::RecordKey,

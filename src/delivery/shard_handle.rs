@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     budget::ShardCount,
-    config::{position_sink::PositionSink, redelivery::NackReason, settings::Settings},
+    config::{redelivery::NackReason, settings::Settings},
     error::KinesisError,
     state::{
         failures::{evidence::StepCall, probes::DeliveryFilter},

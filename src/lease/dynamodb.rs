@@ -43,7 +43,6 @@ use crate::{
     error::KinesisError,
     error::service::StoreError,
     lease::{Consistency, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
 };
 
 /// A lease store on a DynamoDB table. The leases outlive the process, and the instances of a consumer share them.

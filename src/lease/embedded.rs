@@ -10,7 +10,6 @@ use self::{file::LeaseFile, table_transaction::SyncNeed, worker::Worker};
 use crate::{
     error::service::StoreError,
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
 };
 
 mod call;

@@ -7,8 +7,9 @@ use std::{
 
 use crate::{
     error::service::StoreError,
-    lease::{Held, Lease, LeaseKey, LeaseStore, Renewal, Seen, StoreFuture, Take, Write, next_count::next_count},
-    position::Checkpoint,
+    lease::{
+        Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write, next_count::next_count,
+    },
     util::mutex::lock,
 };
 

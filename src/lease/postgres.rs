@@ -28,7 +28,6 @@ use self::table::{RowChange, SqlTable};
 use crate::{
     error::{KinesisError, service::StoreError},
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
     postgres::address::Address,
     util::mutex::lock,
 };

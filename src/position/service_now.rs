@@ -272,7 +272,9 @@ mod tests {
     fn a_refusal_names_the_setting() {
         let at = KinesisPosition::timestamp;
         let plan = |forced, initial| {
-            ServiceNow::new(Some(0), 0).start_settings(Some(at(forced)), at(initial)).map_err(|refused| refused.to_string())
+            ServiceNow::new(Some(0), 0)
+                .start_settings(Some(at(forced)), at(initial))
+                .map_err(|refused| refused.to_string())
         };
         let present = Position::Timestamp(999);
         let settled = plan(59_999, 59_999).unwrap();

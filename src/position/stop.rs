@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn a_start_that_is_not_before_the_stop_is_refused() {
         let stop = StopPoint::Time(1_767_225_600_000);
-        let at = |millis| Some(Position::Timestamp(millis));
-        assert!(stop.check_start(at(1_767_225_599_999).as_ref()).is_ok());
-        assert!(stop.check_start(Some(&Position::Horizon)).is_ok() && stop.check_start(None).is_ok());
+        let at = Position::Timestamp;
+        assert!(stop.check_start(&at(1_767_225_599_999)).is_ok());
+        assert!(stop.check_start(&Position::Horizon).is_ok());
         assert_eq!(
-            stop.check_start(at(1_767_225_600_000).as_ref()).unwrap_err().to_string(),
+            stop.check_start(&at(1_767_225_600_000)).unwrap_err().to_string(),
             "invalid stop_at: expected a time after the start; given: 2026-01-01T00:00:00Z, the start is \
              2026-01-01T00:00:00Z"
         );

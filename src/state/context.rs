@@ -33,10 +33,7 @@ use crate::{
     position::stop::StopPoint,
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-        failures::{
-            evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker,
-            streak::FailureSymptom,
-        },
+        failures::{evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker},
         lifecycle::{CloseCause, Lifecycle},
         pauses::ShardPauses,
         progress::stage::ResequenceStage,
@@ -395,8 +392,7 @@ impl SubscriptionContext {
     /// (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // Ignore a very short run of failures: a batch reports its failures before its successes.
-        let lasting_failure =
-            self.breaker.sink_failure(false).filter(|failure| failure.lasted >= SAME_CALL_WINDOW);
+        let lasting_failure = self.breaker.sink_failure(false).filter(|failure| failure.lasted >= SAME_CALL_WINDOW);
         let Some(failure) = lasting_failure else { return };
         if !self.lifecycle.is_running() {
             return;

@@ -57,7 +57,6 @@ mod watchdog_side;
 mod write_failure;
 
 pub(crate) use crate::state::shard::{
-    nacked::UnresolvedCause,
     blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
@@ -65,6 +64,7 @@ pub(crate) use crate::state::shard::{
     lease_term::{TIMER_SLACK, remembered_acks::AfterDiscard},
     leave::LeaveReason,
     nacked::Recipient,
+    nacked::UnresolvedCause,
     shards::Shards,
     store_op::StoreOp,
     store_side::{InFlightOp, NextOp, OpenCause, OpenedGeneration},

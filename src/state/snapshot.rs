@@ -28,8 +28,7 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     });
     let (delivered_until, acked_until) =
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
-    let breaker_failure =
-        context.breaker.sink_failure(shards.iter().any(|shard| shard.in_flight > 0)).map(|(failure, _)| failure);
+    let breaker_failure = context.breaker.sink_failure(shards.iter().any(|shard| shard.in_flight > 0));
     // Report the longest-lasting failure. The breaker's duration alone is not enough, because each success on another
     // shard resets it.
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(breaker_failure);

@@ -107,9 +107,7 @@ impl Merge {
 
     /// Returns whether every shard's page stream has ended and is fully delivered. A bounded read can end only then.
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_none()
-            && self.page_finished.0.is_empty()
-            && self.page_unfinished.0.is_empty()
+        self.current.is_none() && self.page_finished.0.is_empty() && self.page_unfinished.0.is_empty()
     }
 
     /// Gives the turn to the next shard that has a page ready, and parks the rest of the current page. Returns

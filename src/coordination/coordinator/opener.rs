@@ -39,7 +39,7 @@ use crate::{
         work::SubscriptionWork,
     },
     lease::{Take, Write},
-    position::{Checkpoint, Origin, start::tip_timestamp},
+    position::{Origin, start::tip_timestamp},
     reading::{
         feed::INITIAL_SILENCE_TIMEOUT,
         read_ahead::{PageStream, page_stream},

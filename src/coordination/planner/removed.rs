@@ -12,10 +12,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{io::PlannerAction, pass_context::PassContext, resets::PendingResets};
 use crate::{
-    coordination::{
-        lineage::ShardReadiness,
-        shard_list::RemovedShard,
-    },
+    coordination::{lineage::ShardReadiness, shard_list::RemovedShard},
     error::{KinesisError, chain::ErrorChain},
     lease::Lease,
     types::id::ShardId,

@@ -22,7 +22,6 @@ use super::{
     watched_calls::WatchedChunkCall,
 };
 use crate::{
-    config::settings::Settings,
     delivery::{record::Delivery, shard_handle::ShardHandle},
     error::KinesisError,
     state::{

@@ -284,10 +284,6 @@ impl ShardReader {
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
-                // A daily job that runs on time gets here on every run, so its end must not wait for this error.
-                if has_no_history {
-                    self.report_loss_after_progress();
-                }
                 return false;
             }
         }

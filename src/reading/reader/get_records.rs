@@ -101,9 +101,7 @@ impl ShardReader {
     /// The iterator is kept, so the same records are read again. The next read requests fewer records, and first waits
     /// for capacity for all of `bytes`.
     fn discard_oversized_response(&mut self, limit: u32, bytes: usize) -> ReadStep {
-        tracing::debug!(
-            bytes, "a response is far larger than expected, so it is read again once there is room"
-        );
+        tracing::debug!(bytes, "a response is far larger than expected, so it is read again once there is room");
         self.shard.record_refused_page(limit, bytes);
         self.shard.update_counts(ShardCounts::clear_unanswered);
         self.forecast = Forecast::Behind { page_bytes: bytes };

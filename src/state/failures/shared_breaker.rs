@@ -21,7 +21,6 @@ use crate::{
         evidence::{FailureHistory, FailureTick, ObservedSuccess},
         jittered_backoff::JitteredBackoff,
         probes::DeliveryFilter,
-        streak::FailureSymptom,
     },
     status::{stall::OutageKind, stats::SinkFailure},
     util::{backoff::Jitter, mutex::lock},

@@ -234,7 +234,7 @@ mod tests {
         let start = Instant::now();
         let mut streak = FunctionFailureStreak::new(FailureTick(5), Duration::from_mins(2), start);
         streak.record_failure(FailureSymptom::Unavailable, 1, &NackReason::Nacked, start);
-        streak.open_if_due(false, FailureTick(5), start);
+        streak.open_if_due(FailureTick(5), start);
         // When the call began, the milliseconds since the failure, and whether its success ends the outage.
         for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
             let now = start + Duration::from_millis(millis);

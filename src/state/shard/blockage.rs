@@ -1,7 +1,7 @@
 //! Detects a shard that cannot deliver until some records are settled, and estimates whether an open chunk holds those
 //! records (B16).
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::state::shard::inner::Shard;
 

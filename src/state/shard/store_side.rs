@@ -72,7 +72,9 @@ impl Shard {
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
         let mut term = LeaseTerm::new(held, sent_at, lease, &context.settings);
         if acks.is_some_and(|acks| !term.inherit_acks(acks, lease, &context.settings)) {
-            self.warn_of_discarded_acks("the reading of aggregates or the checkpoint has changed, or the mark is malformed");
+            self.warn_of_discarded_acks(
+                "the reading of aggregates or the checkpoint has changed, or the mark is malformed",
+            );
         }
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.with_lock(|inner| {

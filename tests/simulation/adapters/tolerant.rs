@@ -37,7 +37,7 @@ async fn the_subscription_inside_yields_all_its_errors_again() {
     harness.kinesis.put("a", 3);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(1), FailureKind::Other);
-    let mut subscription = me.subscribe(horizon().read_limit(2)).await.into_inner();
+    let mut subscription = me.subscribe(horizon().read_limit(2)).await.tolerant_with(|_| ()).into_inner();
     take(&mut subscription, 2).await.into_iter().for_each(crate::Delivery::ack);
     assert_eq!(subscription.next().await.unwrap().unwrap_err().class(), ErrorClass::Transient);
 }
@@ -47,7 +47,7 @@ async fn the_subscription_inside_yields_all_its_errors_again() {
 async fn a_stream_that_has_ended_says_so_and_stays_ended() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let mut quakes = harness.instance("me").subscribe(horizon()).await;
+    let mut quakes = harness.instance("me").subscribe(horizon()).await.tolerant_with(|_| ());
     quakes.try_next().await.unwrap().unwrap().ack();
     assert!(!quakes.is_terminated() && !quakes.get_ref().is_terminated());
     assert!(quakes.closer().close().await.is_clean());

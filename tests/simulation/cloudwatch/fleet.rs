@@ -61,9 +61,7 @@ impl Fleet {
         let sink = Arc::new(Mutex::new(sink));
         self.members.push(Member { instance, broker, sink: Arc::clone(&sink) });
         let handled = Arc::clone(&self.handled);
-        tokio::spawn(
-            async move { subscription.handle(1, async move |_| write(&sink, &handled).await).await },
-        );
+        tokio::spawn(async move { subscription.handle(1, async move |_| write(&sink, &handled).await).await });
     }
 
     async fn run(&self, minutes: u64) {

@@ -4,8 +4,7 @@ use futures::FutureExt;
 use tokio::time::sleep;
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     simulation::model::{
         harness::{Harness, horizon, seconds},
         scripted_table::TableOp,

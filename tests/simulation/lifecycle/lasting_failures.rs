@@ -10,19 +10,19 @@ use crate::{
         service::{FailureKind, StoreError, StoreErrorKind},
     },
     simulation::model::{
-        harness::{CapturedLogs, Harness, Instance, horizon, latest, seconds},
+        harness::{CapturedLogs, Harness, Instance, latest, reliable, seconds},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    subscription::Tolerant,
+    subscription::Subscription,
 };
 
 /// When lasting errors came, in whole seconds, until this many seconds after the start. Other items fail the test.
-async fn lasting(harness: &Harness, tolerant: &mut Tolerant, until: u64) -> Vec<u64> {
+async fn lasting(harness: &Harness, subscription: &mut Subscription, until: u64) -> Vec<u64> {
     let until = Instant::now() + seconds(until) - seconds(u64::try_from(harness.millis() / 1_000).unwrap());
     let mut times = Vec::new();
-    while let Ok(item) = timeout_at(until, tolerant.next()).await {
+    while let Ok(item) = timeout_at(until, subscription.next()).await {
         match item {
             Some(Err(error)) if error.class() == ErrorClass::Lasting => {
                 times.push(u64::try_from(harness.millis() / 1_000).unwrap());
@@ -63,22 +63,22 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
     for what in sampled(2, ["reads", "listings"].into_iter().chain(of_the_store)) {
         let harness = Harness::new(&["a", "b"]);
         let me = harness.instance("me");
-        let mut tolerant = me.subscribe(latest()).await;
+        let mut subscription = me.subscribe(latest()).await;
         sleep(seconds(1)).await;
         let logs = CapturedLogs::new();
         deny(&me, what);
-        let times = lasting(&harness, &mut tolerant, 300).await;
+        let times = lasting(&harness, &mut subscription, 300).await;
         assert_eq!(times.len(), 2, "{what}: {times:?}");
         assert!((120..135).contains(&times[0]) && (240..256).contains(&times[1]), "{what}: {times:?}");
         let told = logs.with("retries have not ended a failure");
         assert_eq!(told.iter().filter(|line| line.contains("ERROR")).count(), 2, "{what}: {told:?}");
-        let failing = tolerant.get_ref().stats().failing;
+        let failing = subscription.stats().failing;
         assert_eq!(failing.len(), 1, "{what}");
         assert!((285..=300).contains(&failing[0].lasted.as_secs()), "{what}: {failing:?}");
         me.service.script.heal();
         me.table.script.heal();
-        assert_eq!(lasting(&harness, &mut tolerant, 600).await, [0; 0], "{what}");
-        assert!(tolerant.get_ref().stats().failing.is_empty(), "{what}");
+        assert_eq!(lasting(&harness, &mut subscription, 600).await, [0; 0], "{what}");
+        assert!(subscription.stats().failing.is_empty(), "{what}");
     }
 }
 
@@ -87,9 +87,9 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
 async fn the_patience_is_a_setting() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut tolerant = me.subscribe(latest().patience(seconds(10))).await;
+    let mut subscription = me.subscribe(latest().patience(seconds(10))).await;
     deny(&me, "listings");
-    assert_eq!(lasting(&harness, &mut tolerant, 35).await, [20, 30]);
+    assert_eq!(lasting(&harness, &mut subscription, 35).await, [20, 30]);
 }
 
 // X2
@@ -97,10 +97,10 @@ async fn the_patience_is_a_setting() {
 async fn an_outage_never_becomes_a_lasting_error_and_shows_in_stats() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut tolerant = me.subscribe(latest()).await;
+    let mut subscription = me.subscribe(latest()).await;
     me.table.fail(Rule::everything());
-    assert_eq!(lasting(&harness, &mut tolerant, 300).await, [0; 0]);
-    let failing = tolerant.get_ref().stats().failing;
+    assert_eq!(lasting(&harness, &mut subscription, 300).await, [0; 0]);
+    let failing = subscription.stats().failing;
     assert!(failing.iter().any(|failing| matches!(failing.error, KinesisError::Store { shard: None, .. })));
 }
 
@@ -110,7 +110,7 @@ async fn a_loss_is_logged_as_an_error_counted_and_dropped_by_a_tolerant_stream()
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
     let me = harness.instance("me");
-    let mut first = me.subscribe(horizon()).await;
+    let mut first = me.subscribe(reliable()).await;
     first.next().await.unwrap().unwrap().commit().await.unwrap();
     assert_eq!((first.stats().errors.loss, first.stats().last_loss.is_none()), (0, true));
     first.close().await;
@@ -118,10 +118,10 @@ async fn a_loss_is_logged_as_an_error_counted_and_dropped_by_a_tolerant_stream()
     harness.kinesis.recreate(&["a"]);
     harness.kinesis.put("a", 1);
     let logs = CapturedLogs::new();
-    let mut tolerant = me.subscribe(horizon()).await;
-    assert_eq!(tolerant.next().await.unwrap().unwrap().sequence_number().as_str(), "a'0");
+    let mut subscription = me.subscribe(reliable()).await;
+    assert_eq!(subscription.next().await.unwrap().unwrap().sequence_number().as_str(), "a'0");
     sleep(seconds(7)).await;
-    let stats = tolerant.get_ref().stats();
+    let stats = subscription.stats();
     let (lost, age) = stats.last_loss.unwrap();
     assert!(matches!(lost, KinesisError::StreamRecreated { .. }), "{lost}");
     assert_eq!((lost.class(), stats.errors.loss, age.as_secs()), (ErrorClass::Loss, 1, 7));

@@ -114,9 +114,8 @@ async fn a_tolerant_pipeline_survives_a_failure_a_throttle_and_a_lost_lease() {
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(3), FailureKind::Throttled);
     let subscription = me.subscribe(latest()).await;
     let closer = subscription.closer();
-    let pipeline = tokio::spawn(
-        subscription.try_fold(0, async |sum, delivery| delivery.commit().await.map(|_| sum + 1)),
-    );
+    let pipeline =
+        tokio::spawn(subscription.try_fold(0, async |sum, delivery| delivery.commit().await.map(|_| sum + 1)));
     for n in 0..40 {
         harness.kinesis.put("a", 1);
         sleep(seconds(1)).await;

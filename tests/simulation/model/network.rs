@@ -26,7 +26,6 @@ use super::{
 use crate::{
     error::service::StoreError,
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
     util::mutex::lock,

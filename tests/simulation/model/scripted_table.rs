@@ -15,7 +15,6 @@ use super::{
 use crate::{
     error::service::StoreError,
     lease::{Held, InMemory, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
     types::id::ShardId,
     util::mutex::lock,
 };

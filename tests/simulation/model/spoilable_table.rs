@@ -10,7 +10,6 @@ use futures::FutureExt;
 use crate::{
     error::service::{StoreError, StoreErrorKind},
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
     simulation::random::oracle::RecordedTable,
     types::id::ShardId,
     util::mutex::lock,

@@ -124,7 +124,7 @@ async fn a_sink_that_fails_is_asked_again_and_its_shard_is_not_opened_elsewhere(
          asks again: the sink is down)"
     );
     assert!(matches!(failed, KinesisError::Resume { epoch: 1, failures: 1, .. }));
-    let mut records = subscription;
+    let mut records = subscription.tolerant_with(|_| ());
     let record = futures::TryStreamExt::try_next(&mut records).await.unwrap().unwrap();
     assert_eq!(names(&[record]), ["a0"]);
     // Pauses of 1, 2, 4 and 8 s.
@@ -234,7 +234,7 @@ async fn a_raised_epoch_is_this_instances_own_even_if_the_response_to_its_take_i
     let lost = crate::StoreError::new("lost");
     me.table.script.plan(Rule::on(TableOp::Take).after(1), Fault::LoseAnswer(lost));
     let subscription = me.subscribe(sink.resumes(horizon())).await;
-    let record = futures::TryStreamExt::try_next(&mut subscription).await.unwrap().unwrap();
+    let record = futures::TryStreamExt::try_next(&mut subscription.tolerant_with(|_| ())).await.unwrap().unwrap();
     assert_eq!((names(&[record]), sink.claims().last().map(String::as_str)), (vec!["a0"], Some("a 42")));
     assert!(harness.millis() < 8_000, "{}", harness.millis());
 }
@@ -251,7 +251,7 @@ async fn a_seek_goes_to_its_position_and_the_sink_still_learns_of_the_epoch() {
     sink.fail(3);
     let subscription = harness.instance("me").subscribe(sink.resumes(horizon())).await;
     subscription.seeker().seek(KinesisPosition::sequence("a", "a1")).await.unwrap();
-    let mut records = subscription;
+    let mut records = subscription.tolerant_with(|_| ());
     for expected in ["a1", "a2", "a3"] {
         let record = futures::TryStreamExt::try_next(&mut records).await.unwrap().unwrap();
         assert_eq!(name(&record), expected);

@@ -302,7 +302,7 @@ async fn a_forced_start_at_the_tip_whose_rows_come_late_skips_no_shard_that_clos
     harness.kinesis.split("a", ["b", "c"]);
     sleep(seconds(15)).await;
     me.table.script.heal();
-    let record = timeout(seconds(600), subscription.next()).await.unwrap().unwrap().unwrap();
+    let record = timeout(seconds(600), subscription.tolerant_with(|_| ()).next()).await.unwrap().unwrap().unwrap();
     assert_eq!(name(&record), "a0");
 }
 

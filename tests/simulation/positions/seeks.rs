@@ -226,7 +226,7 @@ async fn an_old_seek_replays_no_shard_that_another_instance_has_ended_since() {
     let held = Held::new(row.key.clone(), "thief", row.epoch);
     harness.table().checkpoint(&held, &Checkpoint::ShardEnd).await.unwrap();
     harness.table().release(&held).await.unwrap();
-    let mut records = subscription;
+    let mut records = subscription.tolerant_with(|_| ());
     assert!(timeout(seconds(60), records.next()).await.is_err());
 }
 
@@ -240,6 +240,6 @@ async fn a_seek_to_the_tip_before_the_first_listing_skips_no_shard_that_closes_m
     subscription.seeker().seek(KinesisPosition::latest()).await.unwrap();
     harness.kinesis.put("a", 1);
     harness.kinesis.split("a", ["b", "c"]);
-    let record = timeout(seconds(60), subscription.next()).await.unwrap().unwrap().unwrap();
+    let record = timeout(seconds(60), subscription.tolerant_with(|_| ()).next()).await.unwrap().unwrap().unwrap();
     assert_eq!(name(&record), "a0");
 }

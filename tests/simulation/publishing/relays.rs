@@ -370,7 +370,8 @@ async fn a_reader_that_skips_the_records_of_a_cancelled_relay_does_not_end_it() 
     let subscription = harness.instance("me").subscribe(horizon()).await;
     timeout(seconds(5), relay(subscription, 1, sink(&target, to()))).await.unwrap_err();
     sleep(millis(100)).await;
-    let _skips = harness.instance("next").subscribe(KinesisStream::reliable("s").start_at(KinesisPosition::latest())).await;
+    let _skips =
+        harness.instance("next").subscribe(KinesisStream::reliable("s").start_at(KinesisPosition::latest())).await;
     sleep(seconds(10)).await;
     harness.kinesis.put("a", 1);
     sleep(seconds(60)).await;

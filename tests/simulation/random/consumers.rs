@@ -11,7 +11,7 @@ use crate::{
     position::KinesisPosition,
     simulation::{
         model::{
-            harness::{horizon, latest, millis, reliable, seconds},
+            harness::{millis, reliable, seconds},
             kinesis::Kinesis,
         },
         random::oracle::Oracle,
@@ -20,8 +20,15 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The attempts of a record under `reliable` with dead letters.
-const RELIABLE_MAX_ATTEMPTS: u32 = 5;
+/// The attempts of a record if there are dead letters.
+const DEFAULT_MAX_ATTEMPTS: u32 = 5;
+
+/// Whether somebody restarts an instance that has stalled at a record without a dead letter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operator {
+    Present,
+    Absent,
+}
 
 /// The settings that all consumers of a run share.
 pub(crate) struct Consumers {
@@ -32,48 +39,35 @@ pub(crate) struct Consumers {
     ttls: &'static [u64],
     max_attempts: Option<u32>,
     has_dead_letters: bool,
-    is_reliable: bool,
 }
 
 impl Consumers {
-    pub(crate) fn draw(rng: &mut Rng, kinesis: &Kinesis, oracle: &Arc<Mutex<Oracle>>) -> Self {
+    pub(crate) fn draw(rng: &mut Rng, kinesis: &Kinesis, oracle: &Arc<Mutex<Oracle>>, operator: Operator) -> Self {
         let max_attempts = *rng.pick(&[None, None, Some(1), Some(3)]);
-        lock(oracle).max_attempts = max_attempts;
         kinesis.report_dead_letters(oracle);
-        Self {
+        let consumers = Self {
             from_the_tip: rng.one_in(3),
             ttls: rng.pick::<&[u64]>(&[&[10], &[10], &[10, 15, 30]]),
             max_attempts,
-            has_dead_letters: rng.one_in(2),
-            is_reliable: false,
-        }
+            has_dead_letters: rng.one_in(2) || max_attempts.is_some() && operator == Operator::Absent,
+        };
+        lock(oracle).max_attempts = max_attempts.or(consumers.has_dead_letters.then_some(DEFAULT_MAX_ATTEMPTS));
+        consumers
     }
 
-    /// Makes the consumers use `KinesisStream::reliable`.
-    pub(crate) fn make_reliable(&mut self, oracle: &Mutex<Oracle>) {
-        self.is_reliable = true;
-        let mut oracle = lock(oracle);
-        oracle.may_repeat_attempts = true;
-        if self.has_dead_letters {
-            oracle.max_attempts = self.max_attempts.or(Some(RELIABLE_MAX_ATTEMPTS));
-        }
-    }
-
-    /// The constructor and the settings that depend on it.
+    /// The settings that concern the start, errors and records that fail.
     fn descriptor(&self, rng: &mut Rng) -> KinesisStream {
-        let mut stream = if self.from_the_tip { latest() } else { horizon() }.deaggregate();
-        // With dead letters, some instances still use `new`, as during a rolling deploy.
-        if self.is_reliable && self.has_dead_letters && rng.one_in(4) {
-            stream = stream.max_attempts(RELIABLE_MAX_ATTEMPTS);
-        } else if self.is_reliable && self.from_the_tip {
-            stream = reliable().initial_position(KinesisPosition::latest());
-        } else if self.is_reliable {
-            stream = reliable();
+        let mut stream = reliable();
+        if self.from_the_tip {
+            stream = stream.initial_position(KinesisPosition::latest());
+        }
+        if rng.one_in(2) {
+            stream = stream.yield_handled_errors();
         }
         if let Some(attempts) = self.max_attempts {
             stream = stream.max_attempts(attempts);
         }
-        if self.has_dead_letters && (self.max_attempts.is_some() || self.is_reliable) {
+        if self.has_dead_letters {
             stream = stream.dead_letter("dead");
         }
         stream

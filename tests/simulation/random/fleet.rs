@@ -33,7 +33,7 @@ use crate::{
         },
         random::{
             churn::Churn,
-            consumers::Consumers,
+            consumers::{Consumers, Operator},
             fleet::node::{Node, Setup},
             oracle::{ClockSkew, Counts, Oracle, RecordedTable},
         },
@@ -111,6 +111,8 @@ struct Fleet {
     reports: Vec<CloseReport>,
     /// Owner ids of the processes that died or left.
     gone: BTreeSet<String>,
+    /// The owners that were started with `refuse_aggregates`.
+    refusing: BTreeSet<String>,
     started: usize,
 }
 
@@ -123,7 +125,7 @@ impl Fleet {
         let mut fleet = Self {
             network: Arc::new(Network::new(clock.clone())),
             rows: Arc::new(SpoilableTable::new(RecordedTable::new(&oracle))),
-            consumers: Consumers::draw(&mut rng, &kinesis, &oracle),
+            consumers: Consumers::draw(&mut rng, &kinesis, &oracle, Operator::Present),
             churn: Churn::new(&kinesis, &oracle, clock.clone(), &mut rng),
             clock,
             oracle,
@@ -135,12 +137,9 @@ impl Fleet {
             leaving: Vec::new(),
             reports: Vec::new(),
             gone: BTreeSet::new(),
+            refusing: BTreeSet::new(),
             started: 0,
         };
-        // A generator of its own lets a seed be compared under both constructors.
-        if Rng(!seed).one_in(3) {
-            fleet.consumers.make_reliable(&fleet.oracle);
-        }
         lock(&fleet.oracle).skew = clock_rates.skew(fleet.consumers.longest_ttl());
         if fleet.consumers.from_the_tip {
             fleet.begin_at_the_tip();
@@ -204,6 +203,10 @@ impl Fleet {
         if let Some(position) = start_at {
             stream = stream.start_at(position);
         }
+        if rng.one_in(8) && !lock(&self.oracle).faults_are_over {
+            stream = stream.refuse_aggregates();
+            self.refusing.insert(owner.clone());
+        }
         let max_pause = *rng.pick(&[0, 0, 40_000]);
         let worker = Consumers::worker(rng, &self.oracle, max_pause);
         let speed = if self.clock_rates == ClockRates::Even { 1_000 } else { 900 + rng.below(201) };
@@ -232,6 +235,7 @@ impl Fleet {
             }
         }
         self.remove_departed();
+        self.restart_refused();
         self.check();
     }
 

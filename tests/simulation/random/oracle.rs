@@ -7,8 +7,8 @@
 //! - A record is delivered again only if it was given back, or under a new lease whose checkpoint does not cover it.
 //! - A checkpoint never moves back and never passes a record that is not settled. A released lease covers every record
 //!   that was settled. A record whose commit returned `Stored` is covered, under one epoch.
-//! - A record counts as settled, too, once it is a dead letter or an error carried it. Then it was given back as often
-//!   as the subscription allows. Under `reliable`, an error settles nothing.
+//! - A record counts as settled, too, once it is a dead letter. Then it was given back as often as the subscription
+//!   allows. An error settles nothing.
 //! - A checkpoint is reported as lost only if the service no longer keeps it, and only once under each lease.
 //! - Epochs grow by one, and an old epoch writes nothing. An instance takes a lease from another one only after the
 //!   lease stood still for its time to live. From then on the old owner delivers nothing.
@@ -57,8 +57,8 @@ pub(crate) struct Oracle {
     pub(crate) skew: ClockSkew,
     /// How many attempts a record has.
     pub(crate) max_attempts: Option<u32>,
-    /// A failed attempt may be repeated without counting, as under `pause_on_outage`.
-    pub(crate) may_repeat_attempts: bool,
+    /// The instances whose programs have ended at a refused aggregate (R12).
+    pub(crate) refused_owners: BTreeSet<String>,
     /// The instances with a shard that is stalled at a record which an error has carried (L12).
     pub(crate) stalled_owners: BTreeSet<String>,
     /// Owner ids under which two instances run.
@@ -188,7 +188,7 @@ impl Oracle {
             clock,
             skew: ClockSkew::default(),
             max_attempts: None,
-            may_repeat_attempts: false,
+            refused_owners: BTreeSet::new(),
             stalled_owners: BTreeSet::new(),
             duplicate_owners: BTreeSet::new(),
             log: Vec::new(),
@@ -299,7 +299,8 @@ impl Oracle {
         let Some(current) = model.epochs.get_mut(&epoch) else {
             return self.violations.push(format!("{what}: no such lease"));
         };
-        if self.may_repeat_attempts && current.open.get(index) == Some(&(attempt, true)) {
+        // A failed attempt is repeated without counting if the record was postponed, or the sink may be down.
+        if current.open.get(index) == Some(&(attempt, true)) {
             self.counts.redeliveries += 1;
         } else if attempt == 1 {
             self.counts.repeats += usize::from(!first_time);

@@ -4,15 +4,14 @@
 //!
 //! 1. Every item is in the sink or in a dead letter, or was filtered. An exactly-once sink has it once, seeks aside.
 //!    That holds from the first start on, whatever a later one finds ([`starts`]), or that start fails and says why.
-//!    With `new`, an error may carry the record instead. Under `reliable`, it may not.
 //! 2. After the last fault the pipeline finishes. A chunk that cannot fill is reported, and repairing the program
 //!    loses nothing.
 //! 3. `is_complete()` and an `Ok` of a bounded write imply the first rule.
 //! 4. What the pipeline holds stays within the documented bounds.
 //! 5. If a record keeps failing or holds up an exactly-once sink, then within 30 s health is not ok, and the log names
 //!    the shard and the reason ([`obstruction`]).
-//! 6. No record is given up that no function has failed. Under `pause_on_outage` that includes one which has failed
-//!    only in an outage, until the grace for quiet streams is over. A panic ends a pipeline only as A15 says.
+//! 6. No record is given up that no function has failed. That includes one which was postponed, or has failed only in
+//!    an outage, until the grace for quiet streams is over. A panic ends a pipeline only as A15 says.
 //! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
 //! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
 //! 9. `process_chunks` runs one call at a time, and only for rows whose lease it holds. No position of a chunk passes

@@ -30,7 +30,7 @@ use crate::{
         },
         random::{
             churn::Churn,
-            consumers::Consumers,
+            consumers::{Consumers, Operator},
             nemesis::{
                 delay_first_iterators, inject_faults, inject_outage, slow_down_scans, spoil_a_row, take_table_away,
             },
@@ -87,7 +87,7 @@ impl Storm {
         let spoilt = table.spoilt();
         let harness = Harness::on(&SHARDS, table);
         let churn = Churn::new(&harness.kinesis, &oracle, clock, &mut rng);
-        let consumers = Consumers::draw(&mut rng, &harness.kinesis, &oracle);
+        let consumers = Consumers::draw(&mut rng, &harness.kinesis, &oracle, Operator::Absent);
         let (nodes, start) = (Vec::new(), Instant::now());
         let mut storm = Self { harness, spoilt, churn, oracle, rng, nodes, started: 0, start, consumers, reads };
         for _ in 0..=storm.rng.index(3) {

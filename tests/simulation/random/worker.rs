@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, future::ready};
 use tokio::time::{sleep, timeout};
 
 use kinesis_stream_seeds::Rng;
@@ -40,20 +40,17 @@ impl Worker {
     pub(crate) async fn work(mut self, subscription: Subscription) {
         let (oracle, table) = (Arc::clone(&self.oracle), self.table.clone());
         let owner = subscription.stats().owner;
-        let is_reliable = subscription.context().settings.is_reliable;
-        let observe = move |item: Result<&Delivery, &KinesisError>| match item {
-            Err(KinesisError::AttemptsSpent { record, .. }) if is_reliable => {
-                lock(&oracle).left_unsettled(&owner, &record_ref(record.shard(), &record.extended_sequence_number()));
-            }
-            item => observe(&oracle, &owner, table.as_deref(), item),
-        };
-        let items = if is_reliable {
+        let yields_handled_errors = subscription.context().settings.yields_handled_errors;
+        let observe = move |item: Result<&Delivery, &KinesisError>| observe(&oracle, &owner, table.as_deref(), item);
+        let items = if yields_handled_errors {
+            subscription.boxed()
+        } else {
             let observe = observe.clone();
             subscription.tolerant_with(move |error| observe(Err(error))).boxed()
-        } else {
-            subscription.boxed()
         };
-        let observed = items.inspect(move |item| observe(item.as_ref()));
+        let observed = items
+            .inspect(move |item| observe(item.as_ref()))
+            .take_while(|item| ready(!matches!(item, Err(KinesisError::AggregatedRecord { .. }))));
         let mut batches = match self.batches {
             None => observed.map_ok(|delivery| Batch::from_iter([delivery])).boxed(),
             Some(size) => observed.batches(size).unwrap().boxed(),
@@ -105,7 +102,11 @@ impl Worker {
         match self.rng.below(10) {
             n @ 0..2 if !self.never_gives_back && !self.faults_are_over() => {
                 lock(&self.oracle).given_back(&record, epoch);
-                if n == 0 { delivery.nack() } else { drop(delivery) }
+                match n {
+                    0 if self.rng.one_in(3) => delivery.nack_after(millis(self.rng.below(3_000))),
+                    0 => delivery.nack(),
+                    _ => drop(delivery),
+                }
             }
             2 => commit(&self.oracle, Batch::from_iter([delivery])).await,
             3 => {
@@ -163,7 +164,11 @@ fn observe(
             }
         }
         Err(KinesisError::AttemptsSpent { record, .. }) => {
-            oracle.spent(&record_ref(record.shard(), &record.extended_sequence_number()));
+            oracle.left_unsettled(owner, &record_ref(record.shard(), &record.extended_sequence_number()));
+        }
+        Err(KinesisError::AggregatedRecord { shard, sequence_number, .. }) => {
+            oracle.note(&format!("{owner} refuses {sequence_number} of {shard}"));
+            oracle.refused_owners.insert(owner.to_owned());
         }
         Err(KinesisError::CheckpointLost { shard, checkpoint, .. }) => {
             oracle.checkpoint_lost(owner, shard, checkpoint.as_str());

@@ -36,7 +36,7 @@ async fn the_next_reader_of_a_shard_continues_with_reads_that_are_small_enough()
     let late = Fault::FailAfter(seconds(30), FailureKind::Unreachable);
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).of("a").times(3), late);
     let (subscription, _others) = beside_another(&harness, &me, horizon()).await;
-    subscription.next().await.unwrap().unwrap().ack();
+    subscription.tolerant_with(|_| ()).next().await.unwrap().unwrap().ack();
     assert_eq!(me.service.limits("a")[..4], [1_000, 500, 250, 125]);
 }
 

@@ -187,9 +187,7 @@ async fn a_sink_that_stores_positions_neither_reads_nor_writes_acks() {
 // A17
 #[tokio::test(start_paused = true)]
 async fn user_records_are_remembered_until_deaggregate_changes() {
-    for (stream, expected) in
-        [(remembering(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])]
-    {
+    for (stream, expected) in [(remembering(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         harness.kinesis.put_aggregate("a", 3);

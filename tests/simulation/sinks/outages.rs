@@ -66,8 +66,7 @@ async fn a_declared_outage_spends_no_attempt_and_is_only_probed() {
 async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter() {
     for attempts in sampled(2, [5, 1]) {
         for (shape, stream) in sampled(3, cases(&Shape::ALL)) {
-            let (harness, database, health) =
-                outage(shape, limited(stream).max_attempts(attempts), false).await;
+            let (harness, database, health) = outage(shape, limited(stream).max_attempts(attempts), false).await;
             assert_survived(&harness, &database, shape);
             assert!(
                 matches!(&health, Health::Stalled(Stall::Sink(sink)) if sink.reason == "connection refused"),
@@ -113,10 +112,8 @@ async fn where_order_forbids_later_probes_a_run_of_poison_stays_paused_and_says_
         let harness = Harness::new(&["a"]);
         let database = Database { poison: BTreeSet::from_iter(range("a", 0..200)), ..Database::taking(5) };
         produce(&harness, "a", 300, millis(0)).await;
-        let subscription = harness
-            .instance("me")
-            .subscribe(limited(stream).retry_backoff(seconds(1)..=seconds(4)))
-            .await;
+        let subscription =
+            harness.instance("me").subscribe(limited(stream).retry_backoff(seconds(1)..=seconds(4))).await;
         let stats = subscription.stats_handle();
         let script = async {
             harness.until(200_000).await;

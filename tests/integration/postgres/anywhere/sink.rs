@@ -53,9 +53,7 @@ async fn a_trial_shows_that_the_first_row_is_poison_and_is_rolled_back() {
     let records = job
         .subscribe(
             &sink,
-            job.stream(STREAM)
-                .retry_backoff(Duration::from_secs(1)..=Duration::from_mins(1))
-                .stop_at_tip(),
+            job.stream(STREAM).retry_backoff(Duration::from_secs(1)..=Duration::from_mins(1)).stop_at_tip(),
         )
         .await;
     let written = sink.write(numbers(records), async |transaction, rows| {

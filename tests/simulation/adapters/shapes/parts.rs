@@ -140,8 +140,7 @@ async fn a_failed_chunk_of_log_events_loses_none_and_an_empty_record_pins_nothin
 async fn what_a_filter_leaves_out_hides_no_outage() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 200);
-    let subscription =
-        harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead")).await;
+    let subscription = harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead")).await;
     let work = subscription.filter_acking(|row| name(row).ends_with('0')).map_ok(Delivery::nack).try_collect::<()>();
     assert!(timeout(seconds(300), work).await.is_err());
     assert_eq!(dead(&harness).len(), 0);

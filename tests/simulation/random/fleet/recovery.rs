@@ -1,5 +1,7 @@
 //! The end of a fleet: everything is read, the shares are even, nothing moves, all instances close.
 
+use std::collections::BTreeSet;
+
 use super::{Fleet, Leaving, STEP, STUCK_AFTER, node::Node};
 use crate::{simulation::random::oracle::Counts, types::close_report::CloseReport, util::mutex::lock};
 
@@ -20,6 +22,8 @@ impl Fleet {
         lock(&self.oracle).faults_are_over = true;
         self.nodes.iter_mut().for_each(Node::heal);
         self.leaving.iter_mut().for_each(|(node, _)| node.heal());
+        let refusing = std::mem::take(&mut self.refusing);
+        self.restart(&refusing, "it refuses aggregates");
         self.until_all_is_done()
     }
 
@@ -44,12 +48,22 @@ impl Fleet {
         self.clock.millis() - begun
     }
 
-    /// Kills the instances that have ignored an error under `reliable`, as an operator would restart them (L12).
+    /// Kills the instances that have ignored an error, as an operator would restart them (L12).
     fn restart_stalled(&mut self) {
         let stalled = std::mem::take(&mut lock(&self.oracle).stalled_owners);
-        let killed: Vec<Node> = self.nodes.extract_if(.., |node| stalled.contains(&node.owner)).collect();
+        self.restart(&stalled, "it has stalled");
+    }
+
+    /// Replaces the instances that have ended at a refused aggregate, as a supervisor would.
+    pub(super) fn restart_refused(&mut self) {
+        let ended = std::mem::take(&mut lock(&self.oracle).refused_owners);
+        self.restart(&ended, "it has refused an aggregate");
+    }
+
+    fn restart(&mut self, owners: &BTreeSet<String>, reason: &str) {
+        let killed: Vec<Node> = self.nodes.extract_if(.., |node| owners.contains(&node.owner)).collect();
         for node in killed {
-            self.note(&format!("{} is replaced, because it has stalled", node.owner));
+            self.note(&format!("{} is replaced, because {reason}", node.owner));
             self.gone.insert(node.owner.clone());
             drop(node);
             self.join();

@@ -16,7 +16,7 @@ use futures::FutureExt;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     position::Checkpoint,
     util::mutex::lock,
 };

@@ -52,8 +52,8 @@ impl Oracle {
         }
     }
 
-    /// Notes that a record became a dead letter, or that an error carried it.
-    pub(crate) fn spent(&mut self, (shard, index): &RecordRef) {
+    /// Notes that a record became a dead letter.
+    fn spent(&mut self, (shard, index): &RecordRef) {
         self.log.push(format!("{shard}{index} is spent at {} ms", self.clock.millis()));
         let max = self.max_attempts;
         let model = self.models.get_mut(shard).unwrap();
@@ -72,7 +72,7 @@ impl Oracle {
         model.settle(*index);
     }
 
-    /// Notes that a reliable subscription has yielded a record in an error, which leaves the record unsettled.
+    /// Notes that a subscription has yielded a record in an error, which leaves the record unsettled.
     pub(crate) fn left_unsettled(&mut self, by: &str, (shard, index): &RecordRef) {
         self.note(&format!("{by} yields {shard}{index} in an error"));
         self.stalled_owners.insert(by.to_owned());

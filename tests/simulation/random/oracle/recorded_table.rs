@@ -7,8 +7,7 @@ use futures::FutureExt;
 use super::Oracle;
 
 use crate::{
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
-    position::Checkpoint,
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreFuture, Take, Write},
     util::mutex::lock,
 };
 

@@ -39,8 +39,8 @@ impl Fleet {
         self.world.faults_are_over.store(true, Ordering::Relaxed);
         self.world.down_until.fetch_min(self.world.clock.millis(), Ordering::Relaxed);
         self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)).for_each(Node::heal);
-        if self.world.plan.source.needs_dead_letters() {
-            self.note("dead letters are deployed");
+        if self.world.plan.source.needs_dead_letters() || self.world.plan.has(Setting::RefuseAggregates) {
+            self.note("the settings are corrected");
             self.close();
         }
         self.until_all_has_arrived();

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     item::{Item, RecordId},
-    plan::{Plan, Setting, Step, Weather},
+    plan::{Plan, Step, Weather},
 };
 use crate::{TooOld, simulation::model::clock::Clock};
 
@@ -156,8 +156,7 @@ impl Oracle {
     fn may_fall_to_outage(&self, record: RecordId) -> bool {
         // Two sinks that the program settles by hand count as one function.
         let has_other_sink = self.plan.any(|step| matches!(step, Step::TeeToSet(_)));
-        let is_protected = self.plan.has(Setting::PauseOnOutage) && !has_other_sink;
-        self.in_outage.get(&record).is_some_and(|(since, _)| !is_protected || self.clock.millis() >= since + GRACE)
+        self.in_outage.get(&record).is_some_and(|(since, _)| has_other_sink || self.clock.millis() >= since + GRACE)
     }
 
     /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
@@ -179,7 +178,7 @@ impl Oracle {
         }
     }
 
-    /// Notes a dead letter, or an error that carries its record.
+    /// Notes a dead letter.
     pub(super) fn given_up(&mut self, record: RecordId) {
         self.note(&format!("{record:?} is given up"));
         self.owed.retain(|(item, _), _| item.record != record);

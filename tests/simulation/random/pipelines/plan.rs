@@ -226,8 +226,6 @@ pub(super) enum Recipe {
 
 #[derive(Clone, Debug)]
 pub(super) struct Source {
-    /// The subscriptions are made by `KinesisStream::reliable`.
-    pub(super) is_reliable: bool,
     pub(super) streams: usize,
     pub(super) max_in_flight: usize,
     pub(super) max_attempts: Option<u32>,
@@ -251,8 +249,11 @@ pub(super) enum Letters {
 pub(super) enum Setting {
     FanOut,
     Bounded,
+    /// The producer aggregates records.
     Aggregates,
-    PauseOnOutage,
+    /// Some starts refuse aggregates, until the faults are over.
+    RefuseAggregates,
+    YieldHandledErrors,
     AckOnDrop,
     StopAfterRejections,
 }
@@ -302,9 +303,6 @@ impl Plan {
                 // A generator of its own lets a seed be compared with and without `parallel()`.
                 let mut coins = Rng(!rng.0);
                 plan.parallel = plan.parallel.map(|_| coins.one_in(2));
-                if coins.one_in(3) {
-                    plan.source.make_reliable();
-                }
                 return plan;
             }
         }
@@ -418,14 +416,6 @@ impl Plan {
         is_own || self.any(|step| !is_of_library(step)) || matches!(self.obstruction, Some(Obstruction::Holds { .. }))
     }
 
-    /// Whether a step can hold an error for 5 s, although no earlier record is in the steps (Z7).
-    pub(super) fn delays_errors(&self) -> bool {
-        self.has_chunks()
-            || self.any(|step| {
-                matches!(step, Step::Unordered { slow: 5_000.., .. } | Step::Buffered { slow: 5_000.., .. })
-            })
-    }
-
     /// Whether the error is the documented end of a wait for a chunk that cannot fill (A12), or of a run of
     /// rejections (A13), or of a start that cannot tell where to begin (Z1).
     pub(super) fn explains(&self, error: &KinesisError) -> bool {
@@ -467,12 +457,6 @@ impl Plan {
         )
     }
 
-    /// Whether a record is still owed after its error has ended the program (Z7). Behind a channel, a subscription
-    /// learns of `process_chunks` only with its first delivery.
-    pub(super) fn keeps_carried_records(&self) -> bool {
-        self.resumes() || self.processes_chunks() && !self.any(|step| matches!(step, Step::Channel(_)))
-    }
-
     /// Whether the sink gets each item once.
     pub(super) fn is_exactly_once(&self) -> bool {
         let has_several_keys = matches!(self.sink, Sink::InOrder(_, Batching { group_by: Some(GroupBy::Part), .. }))
@@ -511,12 +495,11 @@ impl Source {
             (Setting::FanOut, 5),
             (Setting::Bounded, 5),
             (Setting::Aggregates, 4),
-            (Setting::PauseOnOutage, 5),
+            (Setting::YieldHandledErrors, 5),
             (Setting::AckOnDrop, 5),
             (Setting::StopAfterRejections, 3),
         ];
         let mut source = Self {
-            is_reliable: false,
             streams: 1 + usize::from(rng.one_in(5)),
             max_in_flight: *rng.pick(&[4, 12, 40, 10_000]),
             max_attempts: *rng.pick(&[None, None, None, None, Some(1), Some(3)]),
@@ -524,19 +507,13 @@ impl Source {
             too_old: rng.one_in(10).then_some(old),
             options: odds.into_iter().filter(|(_, odds)| rng.one_in(*odds)).map(|(setting, _)| setting).collect(),
         };
-        // The settings of the README.
-        if matches!(letters, Letters::Stream | Letters::Function) && rng.one_in(3) {
+        if source.options.contains(&Setting::Aggregates) && rng.one_in(3) {
+            source.options.push(Setting::RefuseAggregates);
+        }
+        if source.has_dead_letters() && rng.one_in(3) {
             source.max_attempts = Some(*rng.pick(&[1, 3]));
-            source.options.retain(|setting| *setting != Setting::PauseOnOutage);
-            source.options.push(Setting::PauseOnOutage);
         }
         source
-    }
-
-    fn make_reliable(&mut self) {
-        self.is_reliable = true;
-        self.options.retain(|setting| *setting != Setting::PauseOnOutage);
-        self.options.push(Setting::PauseOnOutage);
     }
 
     fn has_dead_letters(&self) -> bool {
@@ -545,12 +522,12 @@ impl Source {
 
     /// Whether a record that is given up stays unsettled until an operator deploys dead letters (L12).
     pub(super) fn needs_dead_letters(&self) -> bool {
-        self.is_reliable && !self.has_dead_letters()
+        !self.has_dead_letters()
     }
 
     /// Whether a panic is a failure of its call (A15).
     pub(super) fn survives_panics(&self) -> bool {
-        (self.max_attempts.is_some() || self.is_reliable) && self.has_dead_letters()
+        self.has_dead_letters()
     }
 
     /// Panics are rare if each one ends the program.

@@ -8,8 +8,7 @@ use std::{
     },
 };
 
-use futures::{StreamExt, future::ready, stream::poll_fn};
-use tokio::time::Instant;
+use futures::{StreamExt, future::ready};
 
 use super::{
     database::DrawnDatabase,
@@ -22,7 +21,6 @@ use super::{
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
     archive::Archive,
-    config::timing::RETAINED_ERROR_WAIT,
     database::sink::DatabaseSink,
     error::chain::ErrorChain,
     simulation::model::{
@@ -43,11 +41,9 @@ pub(super) fn settings(
     let initial = match world.plan.starts.initial {
         Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::latest()),
         Initial::Ago if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::ago(millis(AGO))),
-        _ if source.is_reliable => None,
-        _ => Some(KinesisPosition::horizon()),
+        _ => None,
     };
-    let constructor = if source.is_reliable { KinesisStream::reliable } else { KinesisStream::new };
-    let mut stream = constructor(STREAMS[index])
+    let mut stream = KinesisStream::reliable(STREAMS[index])
         .max_in_flight(source.max_in_flight)
         .retry_backoff(millis(200)..=seconds(4))
         .read_limit(if world.below(3) == 0 { 5 } else { 100 })
@@ -68,9 +64,9 @@ pub(super) fn settings(
         stream = match setting {
             Setting::FanOut => stream.fan_out(FanOut::registered("pipelines")),
             Setting::Bounded => stream.stop_at(KinesisPosition::timestamp(EPOCH + i64::try_from(STOP).unwrap())),
-            Setting::Aggregates | Setting::PauseOnOutage if source.is_reliable => stream,
-            Setting::Aggregates => stream.deaggregate(),
-            Setting::PauseOnOutage => stream.pause_on_outage(),
+            Setting::RefuseAggregates if world.fails(2) => stream.refuse_aggregates(),
+            Setting::Aggregates | Setting::RefuseAggregates => stream,
+            Setting::YieldHandledErrors => stream.yield_handled_errors(),
             Setting::AckOnDrop => stream.ack_on_drop(),
             Setting::StopAfterRejections => stream.stop_after_rejections(20),
         };
@@ -124,19 +120,14 @@ fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> Kinesi
 /// The items of a subscription, without the errors that a program tolerates.
 pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
     let owner = subscription.stats().owner;
-    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new(), carried: Vec::new() };
-    let mut results =
-        if world.plan.source.is_reliable { subscription.boxed() } else { subscription.tolerant().boxed() };
-    let observe = move |cx: &mut std::task::Context<'_>| {
-        watch.polled();
-        results.poll_next_unpin(cx).map(|result| {
-            Some(match result? {
-                Ok(delivery) => Some(Ok(watch.delivered(delivery))),
-                Err(error) => watch.passes(&error).then_some(Err(error)),
-            })
+    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new() };
+    let observe = move |result| {
+        ready(match result {
+            Ok(delivery) => Some(Ok(watch.delivered(delivery))),
+            Err(error) => watch.passes(&error).then_some(Err(error)),
         })
     };
-    poll_fn(observe).filter_map(ready).boxed()
+    subscription.filter_map(observe).boxed()
 }
 
 /// Lets `take_until` end some runs of `handle` and `process_chunks`, while there are faults. The flag says whether it
@@ -166,19 +157,9 @@ struct Watch {
     owner: Arc<str>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
-    /// The records whose errors are on their way to a sink that keeps them unsettled, and since when.
-    carried: Vec<(RecordId, Instant)>,
 }
 
 impl Watch {
-    /// The limit of Z7: a step that holds an error back for long looks like a program that keeps it and goes on.
-    fn polled(&self) {
-        let is_late = self.carried.first().is_some_and(|(_, since)| since.elapsed() >= RETAINED_ERROR_WAIT);
-        if is_late && self.world.plan.delays_errors() {
-            self.carried.iter().for_each(|(record, _)| self.world.oracle().given_up(*record));
-        }
-    }
-
     /// Names a delivery, and checks that the pipeline holds no more of its shard than a resequencer admits.
     fn delivered(&mut self, delivery: Delivery) -> Delivery<Payload> {
         let record = RecordId::new(self.index, &delivery.extended_sequence_number());
@@ -203,25 +184,21 @@ impl Watch {
     }
 
     /// Whether an error goes on to the sink.
-    fn passes(&mut self, error: &KinesisError) -> bool {
+    fn passes(&self, error: &KinesisError) -> bool {
         if let KinesisError::AttemptsSpent { record, reason, .. } = error {
             let (world, record) = (&self.world, RecordId::new(self.index, &record.extended_sequence_number()));
             world.oracle().check_blame(record, reason);
-            if world.plan.source.is_reliable {
-                // The record is still owed to the sink or to the dead letters, whatever becomes of its error.
-                world.oracle().note(&format!("{} yields {record:?} in an error", self.owner));
-                return world.plan.source.letters != Letters::FilteredErrors;
-            }
-            // A malformed record ends every start, until the program is given a filter.
-            let is_mended = world.plan.keeps_carried_records() && world.faults_are_over.load(Ordering::Relaxed);
-            let passes = world.plan.source.letters != Letters::FilteredErrors && !is_mended;
-            if passes && world.plan.keeps_carried_records() {
-                world.oracle().note(&format!("{record:?} ends the start of {}", self.owner));
-                self.carried.push((record, Instant::now()));
-            } else {
-                world.oracle().given_up(record);
-            }
-            return passes;
+            // The record is still owed to the sink or to the dead letters, whatever becomes of its error.
+            world.oracle().note(&format!("{} yields {record:?} in an error", self.owner));
+            return world.plan.source.letters != Letters::FilteredErrors;
+        }
+        let is_requested = match error {
+            KinesisError::AggregatedRecord { .. } => self.world.plan.has(Setting::RefuseAggregates),
+            _ => error.is_handled() && self.world.plan.has(Setting::YieldHandledErrors),
+        };
+        if is_requested {
+            self.world.oracle().note(&format!("{} yields: {error}", self.owner));
+            return self.world.fails(3);
         }
         if let KinesisError::Invalid { what: "initial_position", .. } = error {
             self.world.reads_history.store(true, Ordering::Relaxed);

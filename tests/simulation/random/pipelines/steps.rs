@@ -138,7 +138,7 @@ fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64)
 
 pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Verdict) {
     world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
-    if verdict != Verdict::Unavailable {
+    if !matches!(verdict, Verdict::Unavailable | Verdict::NackAfter) {
         world.oracle().blame(&items([&delivery]));
     }
     match verdict {

@@ -101,7 +101,7 @@ async fn after_a_seek_no_key_waits_for_earlier_dead_letters_or_errors() {
         harness.kinesis.put_keys("a", "xxy");
         let me = with_refused_dead_letters(&harness, "me");
         let subscription = me.subscribe(stream).await;
-        let seeker = subscription.get_ref().seeker();
+        let seeker = subscription.seeker();
         let mut work = subscription.buffer_by_key(1, async |delivery| Ok(but_the_first(&harness, delivery)));
         // The error waits where the test does not poll for it.
         assert_eq!(work.next().await.unwrap().unwrap(), "a0#1 at 0", "{spent}");
@@ -120,7 +120,7 @@ async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
     harness.kinesis.put_keys("b", "yy");
     let me = with_refused_dead_letters(&harness, "A");
     let subscription = me.subscribe(with_attempts(1)).await;
-    let stats = subscription.get_ref().stats_handle();
+    let stats = subscription.stats_handle();
     let work = async |delivery: Delivery| {
         delivery.nack();
         Ok(String::new())
