@@ -42,46 +42,84 @@ fn with_letters() -> KinesisStream {
     job().max_attempts(5).dead_letter_with(|_| future::ok::<_, io::Error>(()))
 }
 
-/// Runs a job on two shards of 500 records. Returns how many it has stored, and whether it has ended well in time.
+/// Two shards of 500 records, and what outlasts a start.
+struct World {
+    broker: ConnectedKinesisBroker,
+    database: MemoryDatabase,
+    stored: Mutex<BTreeSet<u64>>,
+    began: Instant,
+}
+
+impl World {
+    async fn new() -> Self {
+        let broker = with_backlog(2, 500).await;
+        Self { broker, database: MemoryDatabase::default(), stored: Mutex::default(), began: Instant::now() }
+    }
+
+    /// Runs a job. Returns None if it has not ended in time.
+    async fn run(
+        &self,
+        step: Step,
+        stream: KinesisStream,
+        within: u64,
+        answer: Answer,
+    ) -> Option<Result<(), KinesisError>> {
+        let sink = DatabaseSink::new(self.database.clone());
+        let records = self.broker.subscribe(if step == Database { sink.resume(stream) } else { stream }).await.unwrap();
+        let write = |rows: &[Delivery]| {
+            let numbers: Vec<_> = rows.iter().map(number).collect();
+            async move {
+                sleep(millis(20)).await;
+                answer(&numbers, self.began.elapsed().as_secs())?;
+                self.stored.lock().unwrap().extend(numbers);
+                anyhow::Ok(())
+            }
+        };
+        let write_one = async |record: &Delivery| write(slice::from_ref(record)).await;
+        let insert = async |_: &mut States, rows: &[Delivery]| write(rows).await.map_err(io::Error::other);
+        let run = async {
+            match step {
+                Process => records.batches(100)?.process(4, |batch| write(batch.deliveries())).await,
+                InOrder => records.batches(100)?.process(4, |batch| write(batch.deliveries())).in_order().await,
+                Database => sink.write(records, insert).await,
+                Handle => records.handle(32, write_one).await,
+                MapRetrying => records.map_retrying(32, write_one).map_ok(Delivery::ack).try_collect().await,
+            }
+        };
+        timeout(seconds(within), Box::pin(run)).await.ok()
+    }
+
+    fn stored(&self) -> usize {
+        self.stored.lock().unwrap().len()
+    }
+}
+
+/// Runs one job. Returns how many records it has stored, and whether it has ended well in time.
 async fn play(step: Step, stream: KinesisStream, within: u64, answer: Answer) -> (usize, bool) {
-    let sink = DatabaseSink::new(MemoryDatabase::default());
-    let broker = with_backlog(2, 500).await;
-    let records = broker.subscribe(if step == Database { sink.resume(stream) } else { stream }).await.unwrap();
-    let stored = &Mutex::new(BTreeSet::new());
-    let began = Instant::now();
-    let write = |rows: &[Delivery]| {
-        let numbers: Vec<_> = rows.iter().map(number).collect();
-        async move {
-            sleep(millis(20)).await;
-            answer(&numbers, began.elapsed().as_secs())?;
-            stored.lock().unwrap().extend(numbers);
-            anyhow::Ok(())
-        }
-    };
-    let write_one = async |record: &Delivery| write(slice::from_ref(record)).await;
-    let insert = async |_: &mut States, rows: &[Delivery]| write(rows).await.map_err(io::Error::other);
-    let run = async {
-        match step {
-            Process => records.batches(100)?.process(4, |batch| write(batch.deliveries())).await,
-            InOrder => records.batches(100)?.process(4, |batch| write(batch.deliveries())).in_order().await,
-            Database => sink.write(records, insert).await,
-            Handle => records.handle(32, write_one).await,
-            MapRetrying => records.map_retrying(32, write_one).map_ok(Delivery::ack).try_collect().await,
-        }
-    };
-    let end = timeout(seconds(within), Box::pin(run)).await;
-    (stored.lock().unwrap().len(), matches!(end, Ok(Ok(()))))
+    let world = World::new().await;
+    let end = world.run(step, stream, within, answer).await;
+    (world.stored(), matches!(end, Some(Ok(()))))
+}
+
+/// Asserts that the `answer` ends a job, and that the next start, ten seconds later, stores all that is missing.
+async fn ends_the_job_and_skips_nothing(step: Step, stream: KinesisStream, answer: Answer) {
+    let world = World::new().await;
+    let end = world.run(step, stream.clone(), 60, answer).await;
+    assert!(matches!(end, Some(Err(KinesisError::AttemptsSpent { .. }))), "{step:?}: {end:?}");
+    sleep(seconds(10)).await;
+    world.run(step, stream, 60, answer).await.unwrap().unwrap();
+    assert_eq!(world.stored(), 1_000, "{step:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_cures_a_rejection_unless_there_are_dead_letters() {
+async fn a_rejected_record_is_left_to_the_next_start_unless_there_are_dead_letters() {
     let answer: Answer = |numbers, second| {
         ensure!(!numbers.contains(&7) || second >= 2, context(HandlerError::reject("404")));
         Ok(())
     };
     for step in [Process, InOrder, Database, Handle, MapRetrying] {
-        assert_eq!(play(step, job(), 60, answer).await, (1_000, true), "{step:?}");
-        assert_eq!(play(step, job().max_attempts(5), 60, answer).await, (1_000, true), "{step:?}");
+        ends_the_job_and_skips_nothing(step, job(), answer).await;
+        ends_the_job_and_skips_nothing(step, job().max_attempts(5), answer).await;
         assert_eq!(play(step, with_letters(), 60, answer).await, (999, true), "{step:?}");
     }
 }
@@ -91,7 +129,7 @@ async fn a_rejection_of_every_batch_skips_no_record() {
     let direct: Answer = |_, second| if second < 3 { Err(HandlerError::reject("404").into()) } else { Ok(()) };
     let quoted: Answer = |_, second| if second < 3 { Err(Quoted(HandlerError::reject("404")).into()) } else { Ok(()) };
     for answer in [direct, quoted] {
-        assert_eq!(play(Process, job().max_attempts(5), 100, answer).await, (1_000, true));
+        ends_the_job_and_skips_nothing(Process, job().max_attempts(5), answer).await;
     }
 }
 

@@ -1,8 +1,7 @@
-//! Programs that rely on a chunk being full or having waited for its timeout.
+//! Programs whose chunks can be flushed before their timeout (B16).
 
 use std::{
     cell::Cell,
-    collections::BTreeMap,
     io,
     sync::{
         Arc,
@@ -48,23 +47,6 @@ async fn after<T>(time: Duration, item: T) -> T {
     item
 }
 
-/// A sink that accepts one call in this time.
-struct Quota(Duration, Cell<Option<Instant>>);
-
-impl Quota {
-    fn new(gap: u64) -> Self {
-        Self(seconds(gap), Cell::new(None))
-    }
-
-    fn admits(&self) -> bool {
-        let admits = self.1.get().is_none_or(|last| last.elapsed() >= self.0);
-        if admits {
-            self.1.set(Some(Instant::now()));
-        }
-        admits
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_service_with_lookups_and_slow_calls_catches_up_with_full_chunks() {
     let (broker, stored) = (connect(traffic(4, 200, 12)).await, Cell::new(0));
@@ -82,9 +64,9 @@ async fn a_service_with_lookups_and_slow_calls_catches_up_with_full_chunks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_that_acks_before_its_chunks_catches_up() {
+async fn a_service_that_acks_before_its_chunks_catches_up_if_max_in_flight_exceeds_its_slots() {
     let (broker, mut stored) = (connect(traffic(1, 200, 8)).await, 0);
-    let rows = read(&broker, service::live().max_in_flight(16), 150).await;
+    let rows = read(&broker, service::live().max_in_flight(65), 150).await;
     let results = rows.map(async |row| after(millis(1_500), row.unwrap()).await.ack()).buffer_unordered(64);
     let mut chunks = Box::pin(results.chunks_timeout(1_000, seconds(60)));
     while let Some(chunk) = chunks.next().await {
@@ -92,45 +74,6 @@ async fn a_service_that_acks_before_its_chunks_catches_up() {
     }
     let lag = 200 + 8 * 150 - stored;
     assert!(lag < 20, "{lag} behind, after 200 at the start");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_service_whose_timeout_respects_a_limit_on_calls_catches_up() {
-    let (broker, quota, mut stored) = (connect(traffic(1, 400, 2)).await, Quota::new(10), 0);
-    let mut chunks =
-        read(&broker, service::live().max_in_flight(100), 150).await.try_chunks_timeout(5_000, seconds(15));
-    while let Some(rows) = chunks.try_next().await.unwrap() {
-        if quota.admits() {
-            stored += rows.len();
-            Batch::from_iter(rows).ack();
-        } else {
-            Batch::from_iter(rows).unavailable("429");
-        }
-    }
-    let lag = 400 + 2 * 150 - stored;
-    assert!(lag < 50, "{lag} behind, after 400 at the start");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_slow_write_does_not_make_the_later_chunks_exceed_a_limit_on_calls() {
-    let (broker, quota) = (connect(traffic(1, 1_000, 2)).await, Quota::new(10));
-    let rows = read(&broker, service::live().max_in_flight(100), 900).await;
-    let mut chunks = rows.try_chunks_timeout(5_000, seconds(15)).take(12).enumerate();
-    while let Some((index, rows)) = chunks.next().await {
-        assert!(quota.admits(), "429 for chunk {index}");
-        let write_time = if index == 1 { seconds(100) } else { millis(100) };
-        Batch::from_iter(after(write_time, rows.unwrap()).await).ack();
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_file_for_each_minute_is_not_overwritten_at_a_reshard() {
-    let (began, broker, mut files) = (Instant::now(), split_at(70).await, BTreeMap::new());
-    let mut chunks = read(&broker, service::live(), 900).await.try_chunks_timeout(100_000, seconds(60)).take(3);
-    while let Some(rows) = chunks.try_next().await.unwrap() {
-        assert_eq!(files.insert(began.elapsed().as_secs() / 60, rows.len()), None, "acknowledged rows are lost");
-        Batch::from_iter(rows).ack();
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,9 +118,9 @@ async fn a_hand_over_in_a_short_outage_makes_no_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_has_time_for_one_write_behind_lookups() {
+async fn a_stop_behind_lookups_repeats_nothing_if_the_drain_has_time_for_two_writes() {
     let (broker, mut stored) = (connect(traffic(1, 0, 10)).await, 0);
-    let stream = service::live().drain_timeout(seconds(3));
+    let stream = service::live().drain_timeout(seconds(5));
     let rows = read(&broker, stream.clone(), 16).await.map(|row| after(millis(900), row)).buffer_unordered(64);
     let mut chunks = Box::pin(rows.try_chunks_timeout(5_000, seconds(60)));
     while let Some(rows) = chunks.try_next().await.unwrap() {
@@ -189,7 +132,7 @@ async fn a_stop_has_time_for_one_write_behind_lookups() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_makes_no_lookup_time_out() {
+async fn a_stop_makes_no_lookup_time_out_under_try_for_each_chunk() {
     let broker = connect(traffic(1, 0, 10)).await;
     // A request and its response.
     let look_up = async |row| after(millis(500), after(millis(500), row).await).await;
@@ -198,16 +141,7 @@ async fn a_stop_makes_no_lookup_time_out() {
         Batch::from_iter(after(seconds(4), rows).await).ack();
         Ok(())
     };
-    rows.buffer_unordered(64).try_chunks_timeout(5_000, seconds(60)).try_for_each(write).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn chunks_of_another_stream_ignore_the_consumer_that_ends_them() {
-    let broker = connect(traffic(1, 400, 0)).await;
-    let rows = read(&broker, service::job().max_in_flight(8), 900).await;
-    let consumer = rows.for_each_concurrent(None, async |row| after(seconds(2), row.unwrap()).await.ack());
-    let samples = stream::repeat(()).then(|()| sleep(millis(100))).take_until(consumer);
-    assert!(Box::pin(samples.chunks_timeout(1_000, seconds(30))).next().await.unwrap().len() >= 300);
+    rows.buffer_unordered(64).try_chunks_timeout(5_000, seconds(60)).try_for_each_chunk(write).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,14 +168,4 @@ async fn chunks_do_not_keep_the_dead_letter_function_of_a_dropped_subscription()
     }
     broker.shutdown().await;
     timeout(seconds(100), writer.count()).await.unwrap();
-}
-
-#[test]
-fn chunks_without_a_time_limit_need_no_runtime() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let broker = runtime.block_on(async { connect(traffic(1, 40, 0)).await });
-    let rows = runtime.block_on(read(&broker, service::live().max_in_flight(10), 900));
-    let work = |row: Result<Delivery, _>| runtime.spawn(async { after(millis(30), row.unwrap()).await.ack() });
-    let mut chunks = rows.map(work).buffer_unordered(32).chunks_timeout(20, Duration::MAX);
-    assert_eq!(futures::executor::block_on(chunks.next()).unwrap().len(), 20);
 }

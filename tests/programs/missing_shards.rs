@@ -15,10 +15,10 @@ use crate::{
 };
 
 fn latest() -> KinesisStream {
-    service::live().initial_position(KinesisPosition::latest()).yield_handled_errors()
+    service::live().initial_position(KinesisPosition::latest())
 }
 
-/// Runs a job that exits at any error, or after five idle seconds. Returns how many records it has acknowledged.
+/// Runs a job that exits at an error, or after five idle seconds. Returns how many records it has acknowledged.
 async fn run_job(kinesis: &Lineage, at: u64, leases: &MemoryLeaseStore) -> Result<usize, KinesisError> {
     let broker = kinesis.connect(at, leases.clone()).await;
     let mut records = broker.subscribe(latest()).await?;
@@ -32,13 +32,13 @@ async fn run_job(kinesis: &Lineage, at: u64, leases: &MemoryLeaseStore) -> Resul
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_exits_at_errors_reads_its_other_shard_beside_an_expired_one() {
+async fn a_short_job_reads_the_children_of_an_expired_shard_and_its_other_shard() {
     // Shard 0 splits, and expires unread. Shard 1 stays open, and its checkpoint does not expire.
     let shards = vec![(0..1_000, &[][..]), (0..NEVER, &[]), (1_000..NEVER, &[0]), (1_000..NEVER, &[0])];
     let (kinesis, leases) = (Lineage::new(12 * 3_600, [shards]), MemoryLeaseStore::new());
     assert_eq!(run_job(&kinesis, 100, &leases).await.unwrap(), 0);
-    // Each open shard has two records. The job ends before the error, which precedes the records of the children.
-    assert_eq!(run_job(&kinesis, DAY + 2_000, &leases).await.unwrap(), 2);
+    // Each open shard has two records.
+    assert_eq!(run_job(&kinesis, DAY + 2_000, &leases).await.unwrap(), 6);
 }
 
 #[tokio::test(start_paused = true)]
@@ -59,7 +59,7 @@ async fn serve(
     leases: impl LeaseStore,
 ) -> Vec<Result<(String, u64), KinesisError>> {
     let broker = kinesis.connect(at, leases).await;
-    let records = broker.subscribe(latest()).await.unwrap().take_until(sleep(seconds(length)));
+    let records = broker.subscribe(latest().yield_handled_errors()).await.unwrap().take_until(sleep(seconds(length)));
     let items = records.map_ok(|record| {
         let seen = (record.shard().to_string(), arrival(&record));
         record.ack();
@@ -131,8 +131,8 @@ async fn a_child_does_not_inherit_the_time_of_a_first_start_that_ended_early() {
 }
 
 /// One open shard with one record. Its parent has expired, and `lookup` is the answer to a request for its iterator.
-/// Returns how many records a job gets that ends after five idle seconds.
-async fn job_below_an_expired_parent(round_trip: Duration, lookup: Response) -> usize {
+/// Returns how many seconds a subscription waits for that record.
+async fn wait_below_an_expired_parent(round_trip: Duration, lookup: Response) -> u64 {
     let client = service::client(Instant::now(), move |op, request: Value| {
         let lookup = lookup.clone();
         Box::pin(async move {
@@ -163,25 +163,27 @@ async fn job_below_an_expired_parent(round_trip: Duration, lookup: Response) -> 
         })
     });
     let broker = service::broker(client, MemoryLeaseStore::new()).connect().await.unwrap();
+    let began = Instant::now();
     let mut records = broker.subscribe(service::live().yield_handled_errors()).await.unwrap();
-    let mut count = 0;
-    while let Ok(Some(record)) = timeout(seconds(5), records.next()).await {
-        let record = record.unwrap();
-        count += usize::from(record.shard().as_str().ends_with('1'));
-        record.ack();
-    }
-    count
+    let record = timeout(seconds(60), records.next()).await.unwrap().unwrap().unwrap();
+    assert_eq!(record.shard().as_str(), "shardId-000000000001");
+    began.elapsed().as_secs()
 }
 
+// H6
 #[tokio::test(start_paused = true)]
-async fn a_short_job_on_a_slow_line_reads_the_child_of_an_expired_parent() {
+async fn on_a_line_too_slow_for_lookups_the_child_of_an_expired_parent_starts_after_the_second_listing() {
     let not_found = service::error(400, "ResourceNotFoundException", "no such shard");
-    assert_eq!(job_below_an_expired_parent(millis(2_100), not_found).await, 1);
+    let wait = wait_below_an_expired_parent(millis(2_100), not_found).await;
+    // The listings are 10 s apart, and the start needs up to six more calls.
+    assert!((10..24).contains(&wait), "{wait} s");
 }
 
+// H6
 #[tokio::test(start_paused = true)]
-async fn a_short_job_does_not_wait_for_a_lookup_that_fails() {
-    for (status, kind) in [(500, "InternalFailure"), (400, "InvalidArgumentException")] {
-        assert_eq!(job_below_an_expired_parent(millis(10), service::error(status, kind, "")).await, 1, "{kind}");
+async fn a_failed_lookup_delays_a_child_until_the_second_listing_only_if_a_retry_could_help() {
+    for (status, kind, expected) in [(400, "InvalidArgumentException", 0..1), (500, "InternalFailure", 10..12)] {
+        let wait = wait_below_an_expired_parent(millis(10), service::error(status, kind, "")).await;
+        assert!(expected.contains(&wait), "{kind}: {wait} s");
     }
 }
