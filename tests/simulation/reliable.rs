@@ -1,4 +1,4 @@
-//! Subscriptions that are made by `KinesisStream::reliable` (L12).
+//! With the default settings, only an ack or a dead letter passes a record (L12).
 
 use std::{
     collections::BTreeSet,

@@ -22,9 +22,9 @@ use crate::{
     wire::aggregate::encode_with_keys,
 };
 
-const AUTO: &str = "kinesis_stream::state::distribution: the stream ignores partition keys";
-const DISCARDED: &str = "kinesis_stream::state::distribution: user records of other shards are discarded";
-const DELIVERED: &str = "kinesis_stream::state::distribution: user records of other shards are delivered";
+const AUTO: &str = "kinesis_stream::state::service::key_distribution: the stream ignores partition keys";
+const DISCARDED: &str = "kinesis_stream::state::service::key_distribution: user records of other shards are discarded";
+const DELIVERED: &str = "kinesis_stream::state::service::key_distribution: user records of other shards are delivered";
 
 async fn connected(kinesis: &Emulator) -> ConnectedKinesisBroker {
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
@@ -38,7 +38,7 @@ async fn four_shards() -> Emulator {
 }
 
 async fn discarding(kinesis: &Emulator) -> Subscription {
-    let stream = KinesisStream::reliable("s").discard_foreign_hash_keys();
+    let stream = KinesisStream::reliable("s").initial_position(KinesisPosition::latest()).discard_foreign_hash_keys();
     connected(kinesis).await.subscribe(stream.poll_interval(Duration::from_millis(100))).await.unwrap()
 }
 

@@ -154,11 +154,11 @@ async fn a_source_that_cannot_hold_back_is_read_up_to_a_bound() {
 
 // B15
 #[tokio::test(start_paused = true)]
-async fn after_an_error_such_a_source_is_read_up_to_that_bound_or_its_next_error() {
-    for (later, expected) in [(Ok(1), 10_000), (Err("later"), 1)] {
+async fn after_an_error_such_a_source_is_read_up_to_that_bound() {
+    for later in [Ok(1), Err("later")] {
         let mut taken = 0;
         let source = stream::iter([Ok(0), Err("first")]).chain(stream::repeat(later).inspect(|_| taken += 1));
         assert_eq!(calls(source.try_chunks_timeout(3, LIMIT)).await, (vec![numbers(0..1)], Err("first")));
-        assert_eq!(taken, expected);
+        assert_eq!(taken, 10_000);
     }
 }

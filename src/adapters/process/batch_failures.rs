@@ -336,6 +336,14 @@ mod tests {
             decide_batch_action(part(1), Err(crate::HandlerError::reject("poison")), |_| true),
             settled(vec![BatchItemOutcome::Failed(Nack::Reject, NackReason::from_message("rejected: poison"))])
         );
+        for halves_if_unavailable in [false, true] {
+            let then = decide_batch_action(
+                SubBatchInfo { halves_if_unavailable, ..part(2) },
+                Err(crate::HandlerError::unavailable("down")),
+                |_| true,
+            );
+            assert_eq!(matches!(then, BatchAction::Halve(..)), halves_if_unavailable);
+        }
     }
 
     fn part(len: usize) -> SubBatchInfo {

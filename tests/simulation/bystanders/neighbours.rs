@@ -176,6 +176,9 @@ async fn a_consumer_that_awaits_its_writes_gets_full_chunks_of_ready_items() {
         while let Some(chunk) = chunks.next().await {
             assert_eq!(chunk.len(), 100, "{shape:?}");
             sleep(millis(150)).await;
+            for item in chunk {
+                item.unwrap().ack();
+            }
         }
     }
 }

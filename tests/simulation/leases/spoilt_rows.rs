@@ -9,7 +9,8 @@ use crate::{
     position::KinesisPosition,
     simulation::model::{
         harness::{
-            CapturedLogs, Harness, error, horizon, item, latest, millis, name, names, next, seconds, take, within,
+            CapturedLogs, Harness, error, horizon, item, latest, millis, name, names, next, reliable, seconds, take,
+            within,
         },
         scripted_table::TableOp,
         spoilable_table::SpoilableTable,
@@ -110,7 +111,7 @@ async fn a_seek_names_a_shard_whose_row_is_spoilt_and_moves_it_once_the_row_is_c
 async fn a_row_that_cannot_be_written_keeps_no_other_shard_from_reading() {
     let table = SpoilableTable::<MemoryLeaseStore>::default();
     let harness = Harness::on(&["a", "b"], table.clone());
-    let mut subscription = harness.instance("me").subscribe(horizon().max_buffered_bytes(1)).await;
+    let mut subscription = harness.instance("me").subscribe(reliable().max_buffered_bytes(1)).await;
     sleep(millis(500)).await;
     table.spoilt().spoil("a");
     for _ in 0..3 {

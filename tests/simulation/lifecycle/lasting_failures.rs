@@ -10,7 +10,7 @@ use crate::{
         service::{FailureKind, StoreError, StoreErrorKind},
     },
     simulation::model::{
-        harness::{CapturedLogs, Harness, Instance, latest, reliable, seconds},
+        harness::{CapturedLogs, Harness, Instance, reliable, seconds},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -58,12 +58,12 @@ fn deny(me: &Instance, what: &str) {
 
 // X2
 #[tokio::test(start_paused = true)]
-async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_stream() {
+async fn a_denial_that_lasts_is_yielded_once_per_patience() {
     let of_the_store = ["scans", "renewals", "renewals without credentials", "scans without credentials"];
     for what in sampled(2, ["reads", "listings"].into_iter().chain(of_the_store)) {
         let harness = Harness::new(&["a", "b"]);
         let me = harness.instance("me");
-        let mut subscription = me.subscribe(latest()).await;
+        let mut subscription = me.subscribe(reliable()).await;
         sleep(seconds(1)).await;
         let logs = CapturedLogs::new();
         deny(&me, what);
@@ -87,7 +87,7 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience_also_by_a_tolerant_str
 async fn the_patience_is_a_setting() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(latest().patience(seconds(10))).await;
+    let mut subscription = me.subscribe(reliable().patience(seconds(10))).await;
     deny(&me, "listings");
     assert_eq!(lasting(&harness, &mut subscription, 35).await, [20, 30]);
 }
@@ -97,7 +97,7 @@ async fn the_patience_is_a_setting() {
 async fn an_outage_never_becomes_a_lasting_error_and_shows_in_stats() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(latest()).await;
+    let mut subscription = me.subscribe(reliable()).await;
     me.table.fail(Rule::everything());
     assert_eq!(lasting(&harness, &mut subscription, 300).await, [0; 0]);
     let failing = subscription.stats().failing;

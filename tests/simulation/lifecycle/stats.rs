@@ -9,7 +9,7 @@ use crate::{
     error::{KinesisError, service::FailureKind},
     position::Checkpoint,
     simulation::model::{
-        harness::{Harness, beside_another, horizon, item, latest, millis, next, seconds, take},
+        harness::{Harness, beside_another, horizon, item, latest, millis, next, reliable, seconds, take},
         script::Rule,
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -107,12 +107,12 @@ async fn the_state_of_a_shard_follows_its_lifecycle() {
 
 // X2
 #[tokio::test(start_paused = true)]
-async fn a_tolerant_pipeline_survives_a_failure_a_throttle_and_a_lost_lease() {
+async fn a_try_pipeline_survives_a_failure_a_throttle_and_a_lost_lease() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(2), FailureKind::Other);
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(3), FailureKind::Throttled);
-    let subscription = me.subscribe(latest()).await;
+    let subscription = me.subscribe(reliable()).await;
     let closer = subscription.closer();
     let pipeline =
         tokio::spawn(subscription.try_fold(0, async |sum, delivery| delivery.commit().await.map(|_| sum + 1)));

@@ -366,7 +366,18 @@ async fn closing_waits_for_the_dead_letter_of_a_record_that_was_dropped_at_its_l
     records.sort_by(|one, other| name(one).cmp(name(other)));
     records.remove(2).reject("no digit");
     assert!(matches!(error(&mut subscription).await, KinesisError::DeadLetter { .. }));
+    // A last attempt counts only once a later record has succeeded (B3).
     drop(records.remove(0));
+    harness.kinesis.put("b", 1);
+    let last_attempt = loop {
+        let record = next(&mut subscription).await;
+        if name(&record) == "b1" {
+            record.ack();
+            break next(&mut subscription).await;
+        }
+    };
+    me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Throttled);
+    drop(last_attempt);
     let to = records[0].sink_position();
     sink.write(&to, vec![(to.clone(), "a1".into())]).unwrap();
     records.remove(0).ack();

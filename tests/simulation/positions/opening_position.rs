@@ -241,9 +241,9 @@ async fn grandchildren_of_a_shard_that_was_read_are_read_from_their_start_after_
     }
     sleep(seconds(60)).await;
     let mut subscription = harness.instance("me").subscribe(latest()).await;
+    assert!(matches!(error(&mut subscription).await, KinesisError::ShardGone { .. }));
     let record = next(&mut subscription).await;
     assert_eq!(name(&record), "d0");
-    assert!(matches!(error(&mut subscription).await, KinesisError::ShardGone { .. }));
 }
 
 // R5, H5
@@ -260,5 +260,6 @@ async fn a_time_that_moves_with_each_start_skips_no_record_of_grandchildren_whos
     }
     sleep(seconds(3_600)).await;
     let mut subscription = harness.instance("me").subscribe(recent()).await;
+    assert!(matches!(error(&mut subscription).await, KinesisError::ShardGone { .. }));
     assert_eq!(name(&next(&mut subscription).await), "d0");
 }

@@ -14,7 +14,7 @@ use crate::{
     },
     position::KinesisPosition,
     simulation::model::{
-        harness::{Harness, horizon, latest, name, next, range, seconds, take},
+        harness::{Harness, horizon, latest, name, next, range, reliable, seconds, take},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -25,11 +25,6 @@ use crate::{
 
 /// The names of all records to the end of the stream, each settled on arrival.
 async fn drain(subscription: &mut Subscription) -> Vec<String> {
-    names_of_all(subscription).await
-}
-
-/// Like [`drain`], and passes over errors that resolve themselves.
-async fn drain_tolerantly(subscription: Subscription) -> Vec<String> {
     names_of_all(subscription).await
 }
 
@@ -163,8 +158,8 @@ async fn the_end_waits_for_a_shard_with_failing_reads() {
     harness.kinesis.put("b", 1);
     let me = harness.instance("me");
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).of("b").times(11), Fault::Fail(FailureKind::Other));
-    let subscription = me.subscribe(horizon().stop_at_tip()).await;
-    assert_eq!(drain_tolerantly(subscription).await, ["a0", "b0"]);
+    let subscription = me.subscribe(reliable().stop_at_tip()).await;
+    assert_eq!(names_of_all(subscription).await, ["a0", "b0"]);
 }
 
 // E5
@@ -175,8 +170,8 @@ async fn the_end_waits_for_a_shard_whose_lease_could_not_be_taken_yet() {
     harness.kinesis.put("b", 1);
     let me = harness.instance("me");
     me.table.script.plan(Rule::on(TableOp::Take).of("b").times(3), Fault::Fail(StoreError::new("scripted")));
-    let subscription = me.subscribe(horizon().stop_at_tip()).await;
-    assert_eq!(drain_tolerantly(subscription).await, ["a0", "b0"]);
+    let subscription = me.subscribe(reliable().stop_at_tip()).await;
+    assert_eq!(names_of_all(subscription).await, ["a0", "b0"]);
 }
 
 // A6

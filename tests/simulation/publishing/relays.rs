@@ -15,7 +15,7 @@ use crate::{
     Acker, Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     Outgoing, PublishSink, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, millis, name, seconds},
+        harness::{CapturedLogs, Harness, horizon, millis, name, reliable, seconds},
         put_service::{Outcome, PutService},
         script::{Fault, Rule},
     },
@@ -180,7 +180,7 @@ async fn records_wait_while_their_lease_has_expired_and_continue_once_it_is_rene
     let harness = backlog(5_000);
     let target = target_down(0..0);
     let instance = harness.instance("me");
-    let subscription = instance.subscribe(horizon()).await;
+    let subscription = instance.subscribe(reliable()).await;
     let run = tokio::spawn(relay(subscription, 5, sink(&target, to().delivery_timeout(seconds(10)))));
     sleep(seconds(2)).await;
     instance.table.script.plan_first(Rule::everything(), Fault::Hang);
@@ -312,7 +312,8 @@ async fn a_key_continues_once_its_failed_record_is_a_dead_letter() {
     while let Some(delivery) = timeout(LONG, subscription.try_next()).await.unwrap().unwrap() {
         _ = sink.feed(outputs(delivery, 1, 1).remove(0)).await;
     }
-    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 4 5 6 7 8 9");
+    // No later record of the key can show that the target works, so the last attempt repeats for the grace period (B3).
+    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 3 3 3 3 3 4 5 6 7 8 9");
     assert!(subscription.close().await.is_complete());
 }
 

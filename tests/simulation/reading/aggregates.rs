@@ -1,7 +1,8 @@
 //! Records of the Kinesis Producer Library, which hold several user records (R12).
 
 use bytes::Bytes;
-use tokio::time::sleep;
+use futures::StreamExt;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     dead_letters::dead_letter::DeadLetter,
@@ -9,8 +10,9 @@ use crate::{
     error::KinesisError,
     lease::{LeaseKey, Take, Write},
     position::Checkpoint,
-    simulation::model::harness::{Harness, error, horizon, latest, names, next, seconds, take, within},
-    subscription::descriptor::KinesisStream,
+    simulation::model::harness::{
+        CapturedLogs, Harness, error, horizon, latest, names, next, reliable, seconds, take, within,
+    },
     types::extended_sequence_number::ExtendedSequenceNumber,
     wire::aggregate::{encode_with_keys, seal},
 };
@@ -18,10 +20,6 @@ use crate::{
 /// A record that holds these user records.
 fn aggregated(user_records: &[&'static str]) -> Bytes {
     encode_with_keys(user_records.iter().map(|data| ("key", None, Bytes::from(*data))))
-}
-
-fn split() -> KinesisStream {
-    horizon()
 }
 
 /// The positions of records.
@@ -41,20 +39,26 @@ async fn store(harness: &Harness, checkpoint: Checkpoint) {
 
 // R12
 #[tokio::test(start_paused = true)]
-async fn an_aggregated_record_is_not_reported_again_once_a_checkpoint_covers_it() {
+async fn a_refused_aggregate_holds_the_checkpoint_until_a_start_reads_its_user_records() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
     harness.kinesis.put_data("a", aggregated(&["x", "y", "z"]));
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    next(&mut subscription).await.ack();
-    assert!(matches!(error(&mut subscription).await, KinesisError::AggregatedRecord { .. }));
-    assert!(subscription.close().await.is_clean());
-    assert_eq!(harness.checkpoint("a").await, "after a1:2");
-
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    assert!(within(&mut subscription, seconds(10)).await.is_empty());
     harness.kinesis.put("a", 1);
-    assert_eq!(names(&[next(&mut subscription).await]), ["a2"]);
+    let (logs, refusing) = (CapturedLogs::new(), reliable().refuse_aggregates().remember_acks());
+    for stream in [refusing.clone(), refusing.clone().dead_letter("dead"), refusing] {
+        let mut subscription = harness.instance("me").subscribe(stream).await;
+        let mut errors = Vec::new();
+        while let Ok(item) = timeout(seconds(5), subscription.next()).await {
+            item.unwrap().map_or_else(|error| errors.push(error), Delivery::ack);
+        }
+        assert!(matches!(errors[..], [KinesisError::AggregatedRecord { lacks_keys: false, .. }]), "{errors:?}");
+        subscription.close().await;
+        assert_eq!((&*harness.checkpoint("a").await, harness.kinesis.written().len()), ("after a0", 0));
+    }
+    assert_eq!(logs.with("Remove `refuse_aggregates`").len(), 3);
+
+    let mut subscription = harness.instance("me").subscribe(reliable().remember_acks()).await;
+    assert_eq!(positions(&within(&mut subscription, seconds(5)).await), ["a1", "a1:1", "a1:2", "a2"]);
 }
 
 // R4, R12: the KCL stores the position of a user record
@@ -65,7 +69,7 @@ async fn a_checkpoint_opens_at_the_record_that_it_names_if_that_holds_more_user_
         harness.kinesis.put_data("a", aggregated(&["x", "y", "z"]));
         harness.kinesis.put("a", 1);
         store(&harness, Checkpoint::After(ExtendedSequenceNumber::new("a0", sub))).await;
-        let mut subscription = harness.instance("me").subscribe(horizon()).await;
+        let mut subscription = harness.instance("me").subscribe(horizon().refuse_aggregates()).await;
         if !covers {
             assert!(matches!(error(&mut subscription).await, KinesisError::AggregatedRecord { .. }), "{sub}");
         }
@@ -73,7 +77,9 @@ async fn a_checkpoint_opens_at_the_record_that_it_names_if_that_holds_more_user_
         assert_eq!(names(&rest), ["a1"], "{sub}");
         rest.into_iter().for_each(Delivery::ack);
         sleep(seconds(2)).await;
-        assert_eq!(harness.checkpoint("a").await, "after a1");
+        let expected =
+            if covers { ExtendedSequenceNumber::new("a1", 0) } else { ExtendedSequenceNumber::new("a0", sub) };
+        assert_eq!(harness.checkpoint("a").await, format!("after {expected}"));
         assert_eq!(subscription.stats().shards[0].records, if covers { 1 } else { 2 }, "{sub}");
     }
 }
@@ -86,7 +92,7 @@ async fn each_user_record_is_a_delivery_of_its_own() {
     let headers = crate::wire::envelope::encode(&[("trace".into(), "t1".into())], "x".into()).unwrap();
     harness.kinesis.put_data("a", encode_with_keys([("k1", None, headers), ("k2", Some("7"), "y".into())]));
     harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(split()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let records = take(&mut subscription, 4).await;
     let seen: Vec<_> = records
         .iter()
@@ -106,7 +112,7 @@ async fn a_crash_in_the_middle_of_an_aggregated_record_repeats_nothing_that_is_c
     harness.kinesis.put_data("a", aggregated(&["0", "1", "2", "3"]));
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(split()).await;
+    let mut subscription = me.subscribe(horizon()).await;
     let mut records = take(&mut subscription, 5).await;
     let last = records.pop().unwrap();
     records.drain(..2).for_each(Delivery::ack);
@@ -116,7 +122,7 @@ async fn a_crash_in_the_middle_of_an_aggregated_record_repeats_nothing_that_is_c
     me.die(subscription);
     drop(records);
 
-    let mut subscription = harness.instance("you").subscribe(split()).await;
+    let mut subscription = harness.instance("you").subscribe(horizon()).await;
     let records = within(&mut subscription, seconds(60)).await;
     assert_eq!(positions(&records), ["a0:2", "a0:3", "a1"]);
     records.into_iter().for_each(Delivery::ack);
@@ -129,7 +135,7 @@ async fn a_crash_in_the_middle_of_an_aggregated_record_repeats_nothing_that_is_c
 async fn the_bound_of_open_deliveries_counts_user_records() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_data("a", aggregated(&["0", "1", "2", "3", "4"]));
-    let mut subscription = harness.instance("me").subscribe(split().max_in_flight(2)).await;
+    let mut subscription = harness.instance("me").subscribe(horizon().max_in_flight(2)).await;
     for expected in [["a0", "a0:1"], ["a0:2", "a0:3"]] {
         let records = within(&mut subscription, seconds(10)).await;
         assert_eq!(positions(&records), expected);
@@ -143,7 +149,7 @@ async fn the_bound_of_open_deliveries_counts_user_records() {
 async fn a_user_record_is_redelivered_and_given_up_without_its_neighbours() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_data("a", aggregated(&["0", "1", "2"]));
-    let mut subscription = harness.instance("me").subscribe(split()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let mut records = take(&mut subscription, 3).await;
     records.pop().unwrap().reject("no customer");
     records.pop().unwrap().nack();
@@ -156,7 +162,7 @@ async fn a_user_record_is_redelivered_and_given_up_without_its_neighbours() {
     assert_eq!((positions(std::slice::from_ref(&again)), again.attempt()), (vec!["a0:1".to_owned()], 2));
     again.ack();
     subscription.close().await;
-    assert_eq!(harness.checkpoint("a").await, "after a0:2");
+    assert_eq!(harness.checkpoint("a").await, "after a0:1");
 }
 
 // R6, R12
@@ -165,7 +171,7 @@ async fn reading_can_start_at_a_user_record() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_data("a", aggregated(&["0", "1", "2"]));
     harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(split()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let second = take(&mut subscription, 4).await.swap_remove(1).position();
     drop(subscription);
     let mut subscription = harness.instance("me").subscribe(latest().start_at(second.clone())).await;
@@ -181,7 +187,7 @@ async fn an_aggregated_record_without_user_records_is_settled_in_silence() {
     harness.kinesis.put("a", 1);
     harness.kinesis.put_data("a", seal(b"\x0a\x01k"));
     harness.kinesis.close("a");
-    let mut subscription = harness.instance("me").subscribe(split()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     next(&mut subscription).await.ack();
     assert!(within(&mut subscription, seconds(3)).await.is_empty());
     assert_eq!(harness.checkpoint("a").await, "SHARD_END");
@@ -194,7 +200,7 @@ async fn an_aggregated_record_that_lacks_a_key_is_reported_whole() {
     let faulty = seal(b"\x0a\x01k\x1a\x05\x08\x00\x1a\x01x\x1a\x05\x08\x01\x1a\x01y");
     harness.kinesis.put_data("a", faulty.clone());
     harness.kinesis.put_data("a", aggregated(&["0"]));
-    let mut subscription = harness.instance("me").subscribe(split()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let reported = error(&mut subscription).await;
     assert!(reported.to_string().contains("lacks the keys of its user records; correct its producer"), "{reported}");
     assert!(matches!(reported, KinesisError::AggregatedRecord { data, lacks_keys: true, .. } if data == faulty));
@@ -208,7 +214,7 @@ async fn an_aggregated_record_that_lacks_a_key_becomes_a_dead_letter() {
     let faulty = seal(b"\x0a\x01k\x1a\x05\x08\x00\x1a\x01x\x1a\x05\x08\x01\x1a\x01y");
     harness.kinesis.put_data("a", faulty.clone());
     harness.kinesis.put_data("a", aggregated(&["0"]));
-    let mut subscription = harness.instance("me").subscribe(split().dead_letter("dead")).await;
+    let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead")).await;
     let behind = next(&mut subscription).await;
     assert_eq!(behind.extended_sequence_number().to_string(), "a1");
     behind.ack();
@@ -228,7 +234,7 @@ async fn foreign_hash_keys_are_discarded_on_request_and_counted() {
     let user_records = [("k", Some("7"), "mine"), ("k", Some("100"), "foreign"), ("k", Some("99"), "mine too")];
     harness.kinesis.put_data("a", encode_with_keys(user_records.map(|(key, hash, data)| (key, hash, data.into()))));
     for (stream, expected, foreign) in
-        [(split().discard_foreign_hash_keys(), vec!["a0", "a0:2"], 1), (split(), vec!["a0", "a0:1", "a0:2"], 0)]
+        [(horizon().discard_foreign_hash_keys(), vec!["a0", "a0:2"], 1), (horizon(), vec!["a0", "a0:1", "a0:2"], 0)]
     {
         let mut subscription = harness.instance("me").subscribe(stream).await;
         assert_eq!(positions(&within(&mut subscription, seconds(3)).await), expected);

@@ -8,8 +8,8 @@ use crate::{
     error::{ErrorClass, KinesisError, service::FailureKind},
     simulation::model::{
         harness::{
-            CapturedLogs, Harness, beside_another, error, horizon, item, latest, millis, name, names, next, seconds,
-            take, within,
+            CapturedLogs, Harness, beside_another, error, horizon, item, latest, millis, name, names, next, reliable,
+            seconds, take, within,
         },
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -48,7 +48,7 @@ async fn reads_that_time_out_ask_for_fewer_records_until_one_is_answered() {
     let me = harness.instance("me");
     let late = Fault::FailAfter(seconds(30), FailureKind::Unreachable);
     me.service.script.plan(Rule::on(ServiceOp::GetRecords).times(2), late);
-    let mut subscription = me.subscribe(horizon().read_limit(1_000)).await;
+    let mut subscription = me.subscribe(reliable().read_limit(1_000)).await;
     for _ in 0..1_000 {
         subscription.next().await.unwrap().unwrap().ack();
     }
@@ -351,7 +351,7 @@ async fn an_outage_of_many_shards_logs_one_line_and_then_counts() {
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Unreachable);
     me.table.fail(Rule::on(TableOp::Renew).always());
-    let mut subscription = me.subscribe(horizon()).await;
+    let mut subscription = me.subscribe(reliable()).await;
     assert!(tokio::time::timeout(seconds(9), subscription.next()).await.is_err());
     let lines = |from| logged.with(from).len();
     let from = ["reading::reader", "state::context", "subscription::stream", "status::warnings"];
@@ -368,7 +368,7 @@ async fn an_outage_of_many_shards_logs_one_line_and_then_counts() {
 async fn a_shard_that_could_not_be_read_is_tried_again_however_seldom_shards_are_listed() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(latest().list_interval(seconds(86_400))).await;
+    let mut subscription = me.subscribe(reliable().list_interval(seconds(86_400))).await;
     me.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Other);
     assert!(tokio::time::timeout(seconds(330), subscription.next()).await.is_err());
     me.service.script.heal();

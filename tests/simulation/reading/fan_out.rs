@@ -12,7 +12,8 @@ use crate::{
     reading::consumer,
     simulation::model::{
         harness::{
-            Harness, Instance, error, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
+            Harness, Instance, error, horizon, item, latest, millis, name, names, next, range, reliable, seconds, take,
+            within,
         },
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -346,7 +347,7 @@ async fn a_lasting_denial_makes_a_subscription_poll_if_that_is_allowed() {
     let instance = harness.instance("i");
     instance.service.fail(Rule::on(ServiceOp::SubscribeToShard).always(), FailureKind::Denied);
     let fan_out = FanOut::registered("alerts").or_polling();
-    let mut subscription = instance.subscribe(latest().fan_out(fan_out)).await;
+    let mut subscription = instance.subscribe(reliable().fan_out(fan_out)).await;
     harness.kinesis.put("a", 1);
     let delivery = futures::StreamExt::next(&mut subscription).await.unwrap().unwrap();
     assert_eq!((name(&delivery), harness.millis() / 10_000), ("a0", 3));

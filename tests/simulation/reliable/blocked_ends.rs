@@ -5,16 +5,11 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{Sink, run};
 use crate::{
-    Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition, KinesisStream,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, reliable, seconds},
+    Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition,
+    simulation::model::harness::{CapturedLogs, Harness, reliable, seconds},
 };
 
 const QUARTER_HOUR: Duration = Duration::from_mins(15);
-
-/// `new` with the settings that come closest to `reliable`.
-fn pausing() -> KinesisStream {
-    horizon().max_attempts(5)
-}
 
 /// A sink that refuses the records of shard `a` from this index on.
 fn refusing_from(first: usize) -> Sink {
@@ -34,12 +29,10 @@ fn split_after_bad_records() -> (Harness, Sink) {
 // L12, B3, H1
 #[tokio::test(start_paused = true)]
 async fn bad_records_at_the_end_of_a_parent_do_not_block_its_children() {
-    for (stream, expected) in [(pausing(), (180, 0, 0)), (reliable(), (380, 20, 1))] {
-        let ((harness, sink), logs) = (split_after_bad_records(), CapturedLogs::new());
-        run(&harness.instance("me"), stream.dead_letter("dead"), &sink, seconds(300)).await.unwrap();
-        let warnings = logs.with("failures use attempts again").len().min(1);
-        assert_eq!((sink.len(), harness.kinesis.written().len(), warnings), expected);
-    }
+    let ((harness, sink), logs) = (split_after_bad_records(), CapturedLogs::new());
+    run(&harness.instance("me"), reliable().dead_letter("dead"), &sink, seconds(300)).await.unwrap();
+    let warnings = logs.with("failures use attempts again").len().min(1);
+    assert_eq!((sink.len(), harness.kinesis.written().len(), warnings), (380, 20, 1));
 }
 
 // L12, B3, H1
@@ -77,13 +70,13 @@ async fn that_holds_for_the_steps_of_the_library_too() {
 #[ignore = "slow"]
 async fn bad_records_do_not_keep_a_job_from_ending() {
     // At the smaller bound, the shard cannot deliver its last records until earlier ones are given up.
-    for (stream, ends) in [(pausing(), false), (reliable(), true), (reliable().max_in_flight(12), true)] {
+    for stream in [reliable(), reliable().max_in_flight(12)] {
         let (harness, sink) = (Harness::new(&["a"]), refusing_from(70));
         harness.kinesis.put("a", 100);
         let records = harness.instance("me").subscribe(stream.dead_letter("dead").stop_at_tip()).await;
         let result = timeout(QUARTER_HOUR, records.handle(8, async |record| sink.write(record))).await;
-        assert_eq!(result.map(Result::unwrap).is_ok(), ends);
-        assert_eq!((sink.len(), harness.kinesis.written().len()), (70, if ends { 30 } else { 0 }));
+        result.expect("the job ends").unwrap();
+        assert_eq!((sink.len(), harness.kinesis.written().len()), (70, 30));
     }
 }
 

@@ -1,13 +1,13 @@
-//! Ordinary events in which the defaults of `new` lose records or fail. Each test runs both constructors.
+//! Ordinary events that must cost no record under the default settings.
 
 use futures::{StreamExt, future::join};
 use tokio::time::{Instant, sleep};
 
 use super::{Sink, run};
 use crate::{
-    ErrorClass, FailureKind, FanOut, KinesisPosition, MemoryLeaseStore,
+    ErrorClass, FailureKind, FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::model::{
-        harness::{Harness, horizon, latest, millis, name, names, next, reliable, seconds, within},
+        harness::{Harness, error, latest, millis, name, names, next, reliable, seconds, within},
         script::Rule,
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -18,13 +18,13 @@ use crate::{
 #[tokio::test(start_paused = true)]
 async fn a_producer_that_starts_to_aggregate_loses_no_record() {
     let pushed = reliable().fan_out(FanOut::registered("c"));
-    for (stream, expected) in [(horizon(), 0), (reliable(), 110), (pushed, 110)] {
+    for stream in ["s".into(), reliable(), pushed] {
         let (harness, sink) = (Harness::new(&["a"]), Sink::healthy());
         (0..11).for_each(|_| harness.kinesis.put_aggregate("a", 10));
         for _ in 0..12 {
             _ = run(&harness.instance("me"), stream.clone(), &sink, seconds(10)).await;
         }
-        assert_eq!(sink.len(), expected, "{stream:?}");
+        assert_eq!(sink.len(), 110, "{stream:?}");
         assert!(harness.checkpoint("a").await.starts_with("after a100"), "{stream:?}");
     }
 }
@@ -68,66 +68,58 @@ async fn a_first_start_that_dies_before_its_first_write_skips_no_backlog() {
 // L12, H7
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_is_recreated_under_live_leases_fails_no_start() {
-    for (stream, expected) in [(horizon(), (10, 0)), (reliable(), (0, 40))] {
-        let (harness, sink) = (Harness::new(&["a"]), Sink::healthy());
-        let first = harness.instance("first");
-        first.die(first.subscribe(stream.clone()).await);
-        sleep(seconds(5)).await;
-        harness.kinesis.recreate(&["a"]);
-        harness.kinesis.put("a", 40);
-        let mut failed_starts = 0;
-        for _ in 0..10 {
-            let result = run(&harness.instance("second"), stream.clone(), &sink, seconds(30)).await;
-            failed_starts += usize::from(result.is_err());
-        }
-        assert_eq!((failed_starts, sink.len()), expected);
+    let (harness, sink) = (Harness::new(&["a"]), Sink::healthy());
+    let first = harness.instance("first");
+    first.die(first.subscribe(reliable()).await);
+    sleep(seconds(5)).await;
+    harness.kinesis.recreate(&["a"]);
+    harness.kinesis.put("a", 40);
+    let mut failed_starts = 0;
+    for _ in 0..10 {
+        let result = run(&harness.instance("second"), reliable(), &sink, seconds(30)).await;
+        failed_starts += usize::from(result.is_err());
     }
+    assert_eq!((failed_starts, sink.len()), (0, 40));
 }
 
 // L12, B3
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_is_down_for_a_minute_makes_no_dead_letter() {
-    for (stream, expected) in [(horizon().max_attempts(5), (0, 1_707)), (reliable(), (1_707, 0))] {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 1_707);
-        let back_at = Instant::now() + seconds(60);
-        let sink = Sink::refusing(move |_| Instant::now() < back_at);
-        run(&harness.instance("me"), stream.dead_letter("dead"), &sink, seconds(120)).await.unwrap();
-        assert_eq!((sink.len(), harness.kinesis.written().len()), expected);
-    }
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1_707);
+    let back_at = Instant::now() + seconds(60);
+    let sink = Sink::refusing(move |_| Instant::now() < back_at);
+    run(&harness.instance("me"), reliable().dead_letter("dead"), &sink, seconds(120)).await.unwrap();
+    assert_eq!((sink.len(), harness.kinesis.written().len()), (1_707, 0));
 }
 
 // L12, A7
 #[tokio::test(start_paused = true)]
 async fn with_dead_letters_a_bad_record_gets_five_attempts() {
-    for (stream, expected) in [(horizon(), Vec::new()), (reliable(), vec![5])] {
-        let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record == "a3"));
-        let produce = async {
-            for _ in 0..60 {
-                harness.kinesis.put("a", 1);
-                sleep(seconds(1)).await;
-            }
-        };
-        let me = harness.instance("me");
-        join(run(&me, stream.dead_letter("dead"), &sink, seconds(70)), produce).await.0.unwrap();
-        let letters = harness.kinesis.written().into_iter();
-        let letters = letters.map(|letter| crate::DeadLetter::parse(&letter.key, letter.data).unwrap());
-        assert_eq!((sink.len(), letters.map(|letter| letter.attempts()).collect()), (59, expected));
-    }
+    let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record == "a3"));
+    let produce = async {
+        for _ in 0..60 {
+            harness.kinesis.put("a", 1);
+            sleep(seconds(1)).await;
+        }
+    };
+    let me = harness.instance("me");
+    join(run(&me, reliable().dead_letter("dead"), &sink, seconds(70)), produce).await.0.unwrap();
+    let letters = harness.kinesis.written().into_iter();
+    let letters = letters.map(|letter| crate::DeadLetter::parse(&letter.key, letter.data).unwrap());
+    assert_eq!((sink.len(), letters.map(|letter| letter.attempts()).collect()), (59, vec![5]));
 }
 
-// L12, B3: the price of `pause_on_outage`, which the manual states.
+// L12, B3: the price of inferring outages, which the manual states.
 #[tokio::test(start_paused = true)]
 async fn a_good_record_behind_500_poison_records_is_less_than_a_minute_late() {
-    for (stream, delay) in [(horizon().max_attempts(5), 0..=2), (reliable(), 30..=59)] {
-        let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record != "a500"));
-        harness.kinesis.put("a", 501);
-        let mut records = harness.instance("me").subscribe(stream.dead_letter("dead")).await;
-        while sink.len() == 0 {
-            sink.write_and_settle(next(&mut records).await);
-        }
-        assert!(delay.contains(&(harness.millis() / 1_000)), "{} ms", harness.millis());
+    let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record != "a500"));
+    harness.kinesis.put("a", 501);
+    let mut records = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
+    while sink.len() == 0 {
+        sink.write_and_settle(next(&mut records).await);
     }
+    assert!((30..=59).contains(&(harness.millis() / 1_000)), "{} ms", harness.millis());
 }
 
 // L12, R5, R6
@@ -147,24 +139,33 @@ async fn an_explicit_position_overrides_the_horizon() {
 
 // L12, X2
 #[tokio::test(start_paused = true)]
-async fn handled_errors_are_hidden_and_tolerant_with_still_sees_them() {
+async fn handled_errors_are_hidden_unless_the_program_asks_for_them() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let subscribe = async |consumer: &str| {
+    let subscribe = async |stream: KinesisStream, consumer: &str| {
         let me = harness.instance("me");
         me.service.fail(Rule::on(ServiceOp::GetRecords).times(2), FailureKind::Unavailable);
-        me.subscribe(reliable().consumer(consumer)).await
+        me.subscribe(stream.consumer(consumer)).await
     };
-    assert_eq!(name(&next(&mut subscribe("plain").await).await), "a0");
-    assert_eq!(name(&subscribe("tolerant").await.next().await.unwrap().unwrap()), "a0");
-    let mut seen = Vec::new();
-    let first = subscribe("watched").await.tolerant_with(|error| seen.push(error.class())).next().await;
-    assert_eq!((name(&first.unwrap().unwrap()), seen), ("a0", vec![ErrorClass::Transient; 2]));
+    let yielding = reliable().yield_handled_errors();
+    assert_eq!(name(&next(&mut subscribe(reliable(), "plain").await).await), "a0");
+
+    let mut records = subscribe(yielding.clone(), "yielding").await;
+    for _ in 0..2 {
+        assert!(matches!(error(&mut records).await, KinesisError::Read { .. }));
+    }
+    assert_eq!(name(&next(&mut records).await), "a0");
+
+    for (stream, consumer) in [(reliable(), "watched"), (yielding, "both")] {
+        let mut seen = Vec::new();
+        let first = subscribe(stream, consumer).await.tolerant_with(|error| seen.push(error.class())).next().await;
+        assert_eq!((name(&first.unwrap().unwrap()), seen), ("a0", vec![ErrorClass::Transient; 2]));
+    }
 }
 
 // L12, E5
 #[tokio::test(start_paused = true)]
-async fn a_rolling_deploy_can_switch_between_the_constructors() {
+async fn a_rolling_deploy_can_change_the_initial_position() {
     for (old, new) in [(latest(), reliable()), (reliable(), latest())] {
         let harness = Harness::new(&["a", "b"]);
         let (old_sink, new_sink) = (Sink::healthy(), Sink::healthy());

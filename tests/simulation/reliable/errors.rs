@@ -15,7 +15,7 @@ use super::{Sink, run};
 use crate::{
     Delivery, DeliveryStreamExt, ErrorClass, FailureKind, HandlerError, KinesisError, SinkClaim, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, error, horizon, item, name, names, next, reliable, seconds, within},
+        harness::{CapturedLogs, Harness, error, item, name, names, next, reliable, seconds, within},
         script::Rule,
         scripted_service::ServiceOp,
     },
@@ -96,16 +96,14 @@ async fn an_ignored_error_stalls_its_shard_and_the_log_and_health_recommend_dead
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn no_restart_after_an_error_skips_its_record() {
-    for (stream, expected) in [(horizon(), (1, "after a4")), (reliable(), (10, "after a0"))] {
-        let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record == "a1"));
-        harness.kinesis.put("a", 5);
-        let mut failed_starts = 0;
-        for _ in 0..10 {
-            let stream = stream.clone().max_attempts(2).remember_acks();
-            failed_starts += usize::from(run(&harness.instance("me"), stream, &sink, seconds(200)).await.is_err());
-        }
-        assert_eq!((failed_starts, &*harness.checkpoint("a").await), expected);
+    let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record == "a1"));
+    harness.kinesis.put("a", 5);
+    let mut failed_starts = 0;
+    for _ in 0..10 {
+        let stream = reliable().max_attempts(2).remember_acks();
+        failed_starts += usize::from(run(&harness.instance("me"), stream, &sink, seconds(200)).await.is_err());
     }
+    assert_eq!((failed_starts, &*harness.checkpoint("a").await), (10, "after a0"));
 }
 
 // L12, A7

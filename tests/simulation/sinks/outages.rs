@@ -63,7 +63,7 @@ async fn a_declared_outage_spends_no_attempt_and_is_only_probed() {
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter() {
+async fn a_minute_without_the_database_makes_no_dead_letter() {
     for attempts in sampled(2, [5, 1]) {
         for (shape, stream) in sampled(3, cases(&Shape::ALL)) {
             let (harness, database, health) = outage(shape, limited(stream).max_attempts(attempts), false).await;
@@ -73,18 +73,6 @@ async fn with_pause_on_outage_a_minute_without_the_database_makes_no_dead_letter
                 "{health}"
             );
         }
-    }
-}
-
-// B3
-#[tokio::test(start_paused = true)]
-async fn by_default_an_outage_spends_attempts_and_log_and_health_say_so() {
-    for (shape, stream) in cases(&[Shape::Concurrent, Shape::Whole]) {
-        let logs = CapturedLogs::new();
-        let (harness, _, health) = outage(shape, limited(stream), false).await;
-        assert!((880..=920).contains(&dead(&harness).len()), "{}", dead(&harness).len());
-        assert!(health.to_string().starts_with("stalled: every record has failed for 5"), "{health}");
-        assert!(logs.with("every record fails")[0].contains("pause_on_outage"));
     }
 }
 
@@ -161,7 +149,7 @@ async fn closing_during_an_outage_is_quick_and_loses_nothing() {
 async fn the_lag_of_the_work_grows_while_reading_keeps_up_and_is_zero_once_all_is_settled() {
     for (shape, stream) in cases(&[Shape::Concurrent, Shape::Whole]) {
         let harness = Harness::new(&["a"]);
-        let database = Database { down: 0..40_000, ..Database::default() };
+        let database = Database { down: 0..45_000, ..Database::default() };
         let subscription = harness.instance("me").subscribe(stream).await;
         let stats = subscription.stats_handle();
         let lags = || stats.snapshot().shards.first().map(|shard| (shard.behind, shard.work_lag)).unwrap();
@@ -217,10 +205,10 @@ async fn one_record_for_which_the_sink_is_always_unavailable_does_not_stop_the_o
 async fn a_sink_that_returns_for_one_probe_makes_no_dead_letters() {
     let (harness, database) = (Harness::new(&["a"]), Database { down: 0..200_000, ..Database::default() });
     harness.kinesis.put("a", 100);
-    let mut subscription = harness.instance("me").subscribe(limited(horizon()).stop_at_tip()).await;
+    let mut subscription = harness.instance("me").subscribe(limited(horizon())).await;
     take(&mut subscription, 100).await.into_iter().for_each(Delivery::nack);
     next(&mut subscription).await.ack();
-    database.fill(&harness, subscription, Shape::Concurrent, 1).await;
+    during(database.fill(&harness, subscription, Shape::Concurrent, 1), harness.until(300_000)).await;
     database.log().assert_each_once(99);
 }
 

@@ -78,9 +78,6 @@ async fn play(mut rng: Rng) {
     if rng.one_in(2) {
         stream = stream.fan_out(FanOut::registered("sink"));
     }
-    if !database.declares || rng.one_in(2) && database.poison.is_empty() {
-        stream = stream;
-    }
     let (joins_at, pause_at, pause) = (rng.one_in(2).then(|| rng.below(60_000)), rng.below(80_000), rng.below(20_000));
     let case = format!("{shape:?}, {database:?}, joins at {joins_at:?}");
     let instance = async |owner, at| {

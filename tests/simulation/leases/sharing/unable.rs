@@ -9,7 +9,7 @@ use crate::{
     FanOut,
     error::service::FailureKind,
     simulation::model::{
-        harness::{Harness, beside_another, horizon, latest, name, names, seconds, within},
+        harness::{Harness, beside_another, horizon, latest, name, names, reliable, seconds, within},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -144,10 +144,9 @@ async fn a_reader_that_may_poll_does_so_also_if_another_instance_is_in_sight() {
     let harness = Harness::new(&["a", "z"]);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::SubscribeToShard).always(), FailureKind::Denied);
-    let stream = latest().fan_out(FanOut::registered("alerts").or_polling());
-    let (subscription, _others) = beside_another(&harness, &me, stream).await;
+    let stream = reliable().fan_out(FanOut::registered("alerts").or_polling());
+    let (mut subscription, _others) = beside_another(&harness, &me, stream).await;
     harness.kinesis.put("a", 1);
-    let mut subscription = subscription;
     let record = timeout(seconds(60), subscription.next()).await.expect("it polls").unwrap().unwrap();
     assert_eq!(name(&record), "a0");
 }

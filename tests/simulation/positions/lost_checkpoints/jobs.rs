@@ -8,7 +8,7 @@ use crate::{
     DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::{
         model::{
-            harness::{CapturedLogs, horizon, latest, name, next, seconds},
+            harness::{CapturedLogs, horizon, latest, name, next, reliable, seconds},
             kinesis::OnTrimmed,
         },
         pipelines::steps::{Transactions, items, to_end},
@@ -161,7 +161,7 @@ async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent
         let table = Transactions::default();
         shard.pass(5, 1);
         let now = KinesisPosition::timestamp(shard.harness.kinesis.millis());
-        let stream = table.resumes(if is_backfill { horizon().stop_at(now) } else { horizon().stop_at_tip() });
+        let stream = table.resumes(if is_backfill { reliable().stop_at(now) } else { reliable().stop_at_tip() });
         for alarms in [0, alarms] {
             shard.idle(1);
             let instance = shard.harness.instance("me");
@@ -225,9 +225,9 @@ async fn a_job_that_leaves_a_record_unsettled_does_not_hide_its_loss() {
 
 // H7, Z1
 #[tokio::test(start_paused = true)]
-async fn only_one_start_fails_for_a_sink_with_leases_in_memory() {
+async fn at_most_one_start_fails_for_a_sink_with_leases_in_memory() {
     for on_trimmed in [OnTrimmed::Reject, OnTrimmed::Stick] {
-        for stream in [horizon(), horizon().stop_at_tip()] {
+        for (stream, expected) in [(reliable(), 0), (horizon().stop_at_tip(), 1)] {
             let mut shard = Expiring::new(24);
             shard.harness.kinesis.keeps(DAY, on_trimmed);
             let sink = Sink::default();
@@ -247,7 +247,7 @@ async fn only_one_start_fails_for_a_sink_with_leases_in_memory() {
                 });
                 failures += usize::from(run.await.is_err());
             }
-            assert_eq!((failures, sink.rows().len()), (1, 11), "{on_trimmed:?}");
+            assert_eq!((failures, sink.rows().len()), (expected, 11), "{on_trimmed:?}");
         }
     }
 }

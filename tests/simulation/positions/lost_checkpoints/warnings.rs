@@ -1,18 +1,10 @@
-//! Skips that are possible but not certain get a warning (H7, R5).
+//! Skips that are possible but not certain get a warning (H7).
 
 use super::expiry::{Expiring, modes};
-use crate::{
-    KinesisPosition, MemoryLeaseStore,
-    simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, latest, seconds, within},
-        pipelines::steps::Transactions,
-        positions::exactly_once::sink::Sink,
-    },
-};
+use crate::simulation::model::harness::CapturedLogs;
 use kinesis_stream_seeds::sampled;
 
 const EXPIRED: &str = "the checkpoint has expired";
-const NOT_FOUND: &str = "no checkpoint was found";
 
 // H7
 #[tokio::test(start_paused = true)]
@@ -56,38 +48,4 @@ async fn a_restart_within_the_retention_gets_no_warning() {
             assert_eq!(logs.with("checkpoint"), [""; 0], "{retention} h");
         }
     }
-}
-
-// R5
-#[tokio::test(start_paused = true)]
-async fn a_consumer_without_checkpoints_warns_once_unless_it_has_chosen_its_start() {
-    let table = [
-        (latest(), 1),
-        (Sink::default().resumes(latest()), 1),
-        (Transactions::default().resumes(latest()), 1),
-        (horizon(), 0),
-        (latest().initial_position(KinesisPosition::latest()), 0),
-        (latest().start_at(KinesisPosition::latest()), 0),
-    ];
-    for (row, (stream, warnings)) in table.into_iter().enumerate() {
-        let logs = CapturedLogs::new();
-        let harness = Harness::new(&["a", "b"]);
-        // Neither a restart nor a child shard repeats the warning.
-        for (parent, children) in [("a", ["c", "d"]), ("b", ["e", "f"])] {
-            let mut subscription = harness.instance("me").subscribe(stream.clone()).await;
-            harness.kinesis.split(parent, children);
-            within(&mut subscription, seconds(30)).await;
-            subscription.close().await;
-            assert_eq!(logs.with(NOT_FOUND).len(), warnings, "row {row}");
-        }
-    }
-}
-
-// R5
-#[tokio::test(start_paused = true)]
-async fn leases_in_memory_are_not_expected_to_have_a_checkpoint() {
-    let logs = CapturedLogs::new();
-    let instance = Harness::new(&["a"]).instance("me");
-    instance.subscribe_in_memory(latest(), &MemoryLeaseStore::new()).await.close().await;
-    assert_eq!(logs.with(NOT_FOUND), [""; 0]);
 }

@@ -17,7 +17,7 @@ use crate::{
     },
     position::KinesisPosition,
     simulation::model::harness::{
-        Harness, beside_another, error, horizon, item, millis, name, names, next, range, seconds, take,
+        Harness, beside_another, error, horizon, item, millis, name, names, next, range, reliable, seconds, take,
     },
     types::{
         commit::Commit::{Stored, Superseded},
@@ -137,12 +137,12 @@ async fn a_seek_completes_even_if_its_future_is_dropped() {
 
 // X2
 #[tokio::test(start_paused = true)]
-async fn a_tolerant_pipeline_survives_a_fault_a_throttle_a_lost_lease_and_a_seek() {
+async fn a_try_pipeline_survives_a_fault_a_throttle_a_lost_lease_and_a_seek() {
     let harness = Harness::new(&["a", "b"]);
     harness.kinesis.put("a", 3);
     harness.kinesis.put("b", 3);
     let me = harness.instance("me");
-    let subscription = me.subscribe(horizon()).await;
+    let subscription = me.subscribe(reliable()).await;
     let (seeker, closer) = (subscription.seeker(), subscription.closer());
     let troubles = async {
         sleep(seconds(5)).await;

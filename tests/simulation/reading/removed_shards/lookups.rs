@@ -62,28 +62,14 @@ async fn the_loss_precedes_the_children_if_no_other_shard_can_be_read() {
     assert_eq!(settle(&mut subscription, seconds(60)).await, (vec_of(["b0", "c0"]), Vec::new()));
 }
 
-// H6
-#[tokio::test(start_paused = true)]
-async fn a_program_that_exits_at_the_loss_has_ten_seconds_for_its_other_shards() {
-    let harness = with_expired_parent(&["a", "z"]).await;
-    harness.kinesis.put("z", 1);
-    let logs = CapturedLogs::new();
-    let mut subscription = harness.instance("me").subscribe(latest()).await;
-    assert_eq!(settle(&mut subscription, millis(9_999)).await, (vec_of(["z0"]), Vec::new()));
-    assert_eq!(logs.with("a shard has expired, and its children wait for another listing").len(), 1);
-    assert!(matches!(subscription.next().await, Some(Err(KinesisError::ShardGone { .. }))));
-    assert_eq!(settle(&mut subscription, seconds(1)).await, (vec_of(["b0", "c0"]), Vec::new()));
-}
-
 // H6, X2
 #[tokio::test(start_paused = true)]
 async fn a_short_job_that_hides_the_loss_gets_past_an_expired_shard_beside_another_shard() {
-    // The subscription, and how soon it delivers the first record of a child.
-    for (stream, limit) in [(reliable(), millis(1)), (latest(), seconds(4))] {
+    for stream in [reliable(), latest()] {
         let (harness, mut seen) = (with_expired_parent(&["a", "z"]).await, Vec::new());
         let subscription = harness.instance("me").subscribe(stream).await;
         let mut records = subscription.tolerant_with(|error| seen.push(error.class()));
-        timeout(limit, records.next()).await.unwrap().unwrap().unwrap().ack();
+        timeout(millis(1), records.next()).await.unwrap().unwrap().unwrap().ack();
         drop(records);
         assert_eq!(seen, [ErrorClass::Loss]);
     }
@@ -93,7 +79,7 @@ async fn a_short_job_that_hides_the_loss_gets_past_an_expired_shard_beside_anoth
 #[tokio::test(start_paused = true)]
 async fn a_parent_that_listings_omit_from_the_first_on_is_read_before_its_children() {
     let replay = latest().start_at(KinesisPosition::horizon());
-    for stream in [horizon(), reliable(), reliable().fan_out(FanOut::registered("c")), replay] {
+    for stream in [horizon(), horizon().fan_out(FanOut::registered("c")), replay] {
         let harness = with_omitted_parent();
         harness.kinesis.name_children();
         let mut subscription = harness.instance("me").subscribe(stream.clone()).await;

@@ -210,21 +210,3 @@ async fn a_rejection_is_halved_down_to_its_record_and_needs_no_max_attempts() {
         assert_eq!(DeadLetter::parse(&letter.key, letter.data).unwrap().reason(), "rejected: no place");
     }
 }
-
-// A7, A8
-#[tokio::test(start_paused = true)]
-async fn process_skips_no_rejected_record_by_default() {
-    for step in [Step::Process, Step::InOrder] {
-        let harness = backlog(1, 20);
-        let stored = Mutex::new(0);
-        let insert = |rows: &[Item]| {
-            if harness.millis() < 10_000 && rows.iter().any(|row| index(row) == 7) {
-                return Err(HandlerError::reject("no place").into());
-            }
-            *lock(&stored) += rows.len();
-            Ok(())
-        };
-        run(&harness, horizon(), step, &|rows| std::future::ready(insert(rows)).boxed()).await;
-        assert_eq!(*lock(&stored), 20);
-    }
-}

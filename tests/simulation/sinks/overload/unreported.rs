@@ -42,10 +42,14 @@ async fn only_handle_without_max_attempts_draws_its_pauses_and_only_from_the_thi
         (Program::Process, horizon(), usual, usual),
     ];
     for (program, stream, shortest, longest) in table {
-        let service = Service { is_reported: false, ..Service::refusing(|_, _| true) };
-        run_for(17, service.run(program, items(backlog(1, 30).instance("me").subscribe(stream).await))).await;
+        // Every other record succeeds, so that the failures are no outage.
+        let service = Service {
+            is_reported: false,
+            ..Service::refusing(|name, _| name[1..].parse::<u32>().unwrap().is_multiple_of(2))
+        };
+        run_for(17, service.run(program, items(backlog(1, 60).instance("me").subscribe(stream).await))).await;
         for nth in 0..4 {
-            let calls = (0..30).map(|index| service.calls_for(&format!("a{index}")));
+            let calls = (0..30).map(|index| service.calls_for(&format!("a{}", 2 * index)));
             let mut pauses: Vec<_> = calls.map(|calls| calls[nth + 1] - calls[nth]).collect();
             pauses.sort_unstable();
             // A call and the filling of a batch take a few milliseconds more.
@@ -93,7 +97,7 @@ async fn a_changed_schema_after_stray_errors_is_not_taken_for_overload() {
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 500 || name.len() > 3) };
     let subscription = backlog(1, 200).instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await;
     run_for(20, service.run(Program::Handle, items(subscription))).await;
-    assert_eq!([logs.with("overloaded").len(), logs.with("changed schema").len()], [0, 1]);
+    assert_eq!([logs.with("overloaded").len(), logs.with("If the records are bad, reject them").len()], [0, 1]);
 }
 
 // B2, A9
