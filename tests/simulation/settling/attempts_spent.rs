@@ -4,6 +4,7 @@
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
+use super::make_suspects;
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -54,9 +55,10 @@ async fn a_seek_drops_queued_dead_letters_and_the_records_start_at_attempt_one()
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2);
     let me = with_refused_dead_letters(&harness, "me");
-    let mut subscription = me.subscribe(with_attempts(1)).await;
+    let mut subscription = me.subscribe(with_attempts(2)).await;
+    make_suspects(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
-    assert!(matches!(error_after(&mut subscription, 1).await, KinesisError::DeadLetter { .. }));
+    assert!(matches!(error(&mut subscription).await, KinesisError::DeadLetter { .. }));
     subscription.seeker().seek(KinesisPosition::horizon()).await.unwrap();
     me.service.script.heal();
     let again = take(&mut subscription, 2).await;
@@ -68,12 +70,6 @@ async fn a_seek_drops_queued_dead_letters_and_the_records_start_at_attempt_one()
     assert_eq!(harness.checkpoint("a").await, "after a1");
 }
 
-/// The error that follows this many records. Acknowledges each of them.
-async fn error_after(subscription: &mut Subscription, records: usize) -> KinesisError {
-    take(subscription, records).await.into_iter().for_each(Delivery::ack);
-    error(subscription).await
-}
-
 // A7, E5
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_waits_for_a_dead_letter_write_under_way() {
@@ -83,11 +79,11 @@ async fn a_hand_over_waits_for_a_dead_letter_write_under_way() {
     let me = harness.instance("A");
     me.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), Fault::Delay(seconds(20)));
     let mut subscription = me.subscribe(with_attempts(1)).await;
-    take(&mut subscription, 2).await.into_iter().for_each(Delivery::nack);
+    take(&mut subscription, 2).await.into_iter().for_each(|record| record.reject("malformed"));
     let mut other = harness.instance("B").subscribe(horizon()).await;
     let (mine, theirs) = tokio::join!(within(&mut subscription, seconds(40)), within(&mut other, seconds(40)));
     assert_eq!((mine.len(), theirs.len()), (0, 0), "each of them is settled");
-    assert_eq!(dead_letters(&harness), ["a0: given back", "b0: given back"]);
+    assert_eq!(dead_letters(&harness), ["a0: malformed", "b0: malformed"]);
     assert_eq!(harness.shares().await.into_values().collect::<Vec<_>>(), [1, 1]);
     assert_eq!((harness.checkpoint("a").await, harness.checkpoint("b").await), ("after a0".into(), "after b0".into()));
 }
@@ -96,14 +92,16 @@ async fn a_hand_over_waits_for_a_dead_letter_write_under_way() {
 #[tokio::test(start_paused = true)]
 async fn dropping_the_subscription_makes_no_dead_letter_of_running_records() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_keys("a", "xyz");
+    harness.kinesis.put_keys("a", "xyzw");
     let me = harness.instance("me");
     let work = async |delivery: Delivery| -> Result<(), KinesisError> {
         sleep(seconds(60)).await;
         delivery.ack();
         Ok(())
     };
-    let mut by_key = me.subscribe(with_attempts(1)).await.buffer_by_key(2, work);
+    let mut subscription = me.subscribe(with_attempts(1)).await;
+    make_suspects(&mut subscription, 3).await;
+    let mut by_key = subscription.buffer_by_key(2, work);
     assert!(timeout(seconds(1), by_key.next()).await.is_err());
     drop(by_key);
     sleep(seconds(5)).await;
@@ -116,18 +114,25 @@ async fn dropping_the_subscription_makes_no_dead_letter_of_running_records() {
 #[tokio::test(start_paused = true)]
 async fn the_warning_about_a_drop_says_what_happens_to_the_record() {
     let table = [
-        (horizon(), "will be redelivered"),
-        (with_attempts(2), "will be redelivered"),
-        (with_attempts(1), "becomes a dead letter"),
-        (horizon().max_attempts(1), "is reported as an error"),
+        (horizon(), true, "will be redelivered"),
+        (with_attempts(3), true, "will be redelivered"),
+        (with_attempts(1), false, "will be redelivered"),
+        (with_attempts(1), true, "becomes a dead letter"),
+        (horizon().max_attempts(1), true, "is reported as an error"),
     ];
-    for (stream, becomes) in table {
+    for (stream, are_suspects, becomes) in table {
         let logged = CapturedLogs::new();
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 2);
+        harness.kinesis.put("a", 3);
         let mut subscription = harness.instance("me").subscribe(stream).await;
+        if are_suspects {
+            make_suspects(&mut subscription, 2).await;
+        }
         drop(take(&mut subscription, 2).await);
         let said = logged.with("dropped without being settled");
         assert_eq!((said.len(), said[0].contains(becomes)), (1, true), "{said:?}");
+        // The spans of its tasks must not outlive the captured log.
+        subscription.close().await;
+        sleep(seconds(1)).await;
     }
 }

@@ -221,9 +221,9 @@ async fn within_one_opening_a_checkpoint_only_moves_forward() {
     assert_eq!(names(&records), Vec::<String>::new());
 }
 
-// R12
+// R12, L12
 #[tokio::test(start_paused = true)]
-async fn an_aggregated_record_is_yielded_as_an_error_in_its_place_and_settled() {
+async fn a_refused_aggregate_is_yielded_as_an_error_in_its_place_and_holds_the_checkpoint() {
     let body = b"\x0a\x01k\x1a\x04\x08\x00\x1a\x00";
     let aggregate = [b"\xf3\x89\x9a\xc2".as_ref(), body, &Md5::digest(body)].concat();
     let harness = Harness::new(&["a"]);
@@ -232,7 +232,7 @@ async fn an_aggregated_record_is_yielded_as_an_error_in_its_place_and_settled() 
     harness.kinesis.put("a", 1);
     harness.kinesis.put_data("a", aggregate);
     harness.kinesis.close("a");
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon().refuse_aggregates()).await;
     let first = next(&mut subscription).await;
     let failed = error(&mut subscription).await;
     assert_eq!(failed.class(), ErrorClass::Record);
@@ -245,8 +245,11 @@ async fn an_aggregated_record_is_yielded_as_an_error_in_its_place_and_settled() 
     assert_eq!((name(&first), name(&third)), ("a0", "a2"));
     assert!(matches!(error(&mut subscription).await, KinesisError::AggregatedRecord { .. }));
     assert_eq!(commit(first).await, Commit::Stored);
-    assert_eq!(harness.checkpoint("a").await, "after a1");
+    assert_eq!(harness.checkpoint("a").await, "after a0");
     third.ack();
-    sleep(millis(1)).await;
-    assert_eq!(harness.checkpoint("a").await, "SHARD_END");
+    sleep(seconds(60)).await;
+    assert_eq!(harness.checkpoint("a").await, "after a0");
+    subscription.close().await;
+    let mut again = harness.instance("next").subscribe(horizon()).await;
+    assert_eq!(name(&next(&mut again).await), "a1");
 }

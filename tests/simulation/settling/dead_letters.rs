@@ -1,5 +1,6 @@
-//! Records that used up their attempts (A7, X2): dead letters, and the errors that replace them.
+//! Records that were rejected or used up their attempts (A7, X2): dead letters, and the errors that replace them.
 
+use super::make_suspects;
 use crate::simulation::model::{kinesis::Written, scripted_service::ServiceOp};
 
 use crate::{
@@ -16,9 +17,14 @@ mod random;
 mod start;
 mod writing;
 
-/// The harness's stream, with this many attempts for each record and a dead-letter stream.
+/// The harness's stream with a dead-letter stream.
+fn with_dead_letters() -> KinesisStream {
+    horizon().dead_letter("dead")
+}
+
+/// Like [`with_dead_letters`], with this many attempts for each record.
 fn with_attempts(attempts: u32) -> KinesisStream {
-    horizon().max_attempts(attempts).dead_letter("dead")
+    with_dead_letters().max_attempts(attempts)
 }
 
 /// What the dead-letter stream holds.

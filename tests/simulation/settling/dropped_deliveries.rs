@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     delivery::{Acker, Delivery},
-    simulation::model::harness::{CapturedLogs, Harness, error, horizon, millis, name, next, seconds, take, within},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, seconds, take, within},
 };
 
 // A2
@@ -128,25 +128,4 @@ async fn the_acker_stays_responsible_after_the_payload_is_moved_out() {
     again.ack();
     sleep(seconds(1) + millis(10)).await;
     assert_eq!(harness.checkpoint("a").await, "after a0");
-}
-
-// A2, A7
-#[tokio::test(start_paused = true)]
-async fn a_skipped_record_behind_a_dropped_one_comes_again_as_its_error_says() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 2);
-    for _ in 0..2 {
-        let logged = CapturedLogs::new();
-        let mut subscription = harness.instance("me").subscribe(horizon()).await;
-        let good = next(&mut subscription).await;
-        let bad = next(&mut subscription).await;
-        assert_eq!(name(&bad), "a1");
-        bad.reject("malformed");
-        let text = error(&mut subscription).await.to_string();
-        drop(good);
-        subscription.close().await;
-        let condition = "again only if the checkpoint has not passed it";
-        assert!(text.contains(condition), "{text}");
-        assert_eq!(logged.with(condition).len(), 1);
-    }
 }

@@ -1,10 +1,13 @@
 //! Records that are too old to be delivered (A8).
 
+use std::cell::Cell;
+
 use futures::StreamExt;
 use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
+    HandlerError,
     adapters::delivery_stream_ext::DeliveryStreamExt,
     config::max_age::TooOld,
     dead_letters::dead_letter::DeadLetter,
@@ -92,9 +95,9 @@ async fn old_records_become_dead_letters_without_an_attempt_and_hold_the_checkpo
     assert!(timeout(seconds(100), subscription.next()).await.is_err());
 }
 
-// A8, X2
+// A8, X2, L12
 #[tokio::test(start_paused = true)]
-async fn an_old_record_that_no_dead_letter_can_hold_is_yielded_as_an_error() {
+async fn an_old_record_that_no_dead_letter_can_hold_is_yielded_as_an_error_and_stays_unsettled() {
     let harness = two_old_ones().await;
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(1), FailureKind::Rejected);
@@ -105,7 +108,7 @@ async fn an_old_record_that_no_dead_letter_can_hold_is_yielded_as_an_error() {
     };
     assert_eq!((record.sequence_number().as_str(), attempts, &*reason), ("a0", 0, "older than 300s"));
     sleep(seconds(2)).await;
-    assert_eq!((harness.checkpoint("a").await.as_str(), letters(&harness).len()), ("after a3", 1));
+    assert_eq!((harness.checkpoint("a").await.as_str(), letters(&harness).len()), ("at a0", 1));
 }
 
 // A8, A5
@@ -168,6 +171,53 @@ async fn the_key_of_a_record_that_becomes_too_old_goes_on() {
     }
     assert_eq!(done, ["a0 at 0", "a1 at 600"]);
     assert_eq!(harness.checkpoint("a").await, "after a1");
+}
+
+// A8, A7, A14, B13
+#[tokio::test(start_paused = true)]
+async fn a_record_that_becomes_too_old_in_an_overloaded_map_retrying_has_its_failures_as_attempts() {
+    for (nacks, failures) in [(0, 0), (0, 1), (0, 4), (2, 0), (2, 2)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
+        for _ in 0..nacks {
+            next(&mut subscription).await.nack();
+        }
+        let calls = Cell::new(0);
+        let look_up = async |_: &Delivery| -> anyhow::Result<()> {
+            calls.update(|calls| calls + 1);
+            anyhow::ensure!(calls.get() > failures, "500");
+            // This answer uses no attempt.
+            Err(HandlerError::overloaded("429").into())
+        };
+        let mut looked_up = subscription.map_retrying(1, look_up);
+        assert!(timeout(LIMIT + seconds(70), looked_up.next()).await.is_err());
+        assert!(calls.get() > failures + 1);
+        let letter = format!("a0#{}: older than 300s; the reason before: 429, false", nacks + failures);
+        assert_eq!((letters(&harness), &*harness.checkpoint("a").await), (vec![letter], "after a0"));
+    }
+}
+
+// A8, A7, A14
+#[tokio::test(start_paused = true)]
+async fn a_record_that_becomes_too_old_before_a_retry_in_map_retrying_has_its_counted_calls_as_attempts() {
+    // The calls start at 0, 20, 120, 620 and 3,120 ms. With five attempts, the fifth call is the last attempt, which
+    // does not count while nothing shows that the service works (B3).
+    for case @ (age, max_attempts, expected_calls, attempts) in [(1, 5, 4, 4), (10, 12, 5, 5), (10, 5, 5, 4)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        let stream = with_dead_letters().max_age(seconds(age)).max_attempts(max_attempts);
+        let calls = Cell::new(0);
+        let look_up = async |_: &Delivery| {
+            calls.update(|calls| calls + 1);
+            Err::<(), _>("500")
+        };
+        let mut looked_up = harness.instance("me").subscribe(stream).await.map_retrying(1, look_up);
+        assert!(timeout(seconds(60), looked_up.next()).await.is_err());
+        let (letters, start) = (letters(&harness), format!("a0#{attempts}: older than {age}s"));
+        assert!(matches!(&letters[..], [letter] if letter.starts_with(&start)), "{case:?}: {letters:?}");
+        assert_eq!((calls.get(), &*harness.checkpoint("a").await), (expected_calls, "after a0"), "{case:?}");
+    }
 }
 
 // A8

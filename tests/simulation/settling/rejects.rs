@@ -1,26 +1,29 @@
-//! Records that the user rejects, and pauses that the user sets (A7).
+//! Records that the user rejects (A7).
 
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
 
+use super::make_suspects;
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
 };
 
 use crate::{
-    adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
+    adapters::delivery_stream_ext::DeliveryStreamExt,
     dead_letters::dead_letter::DeadLetter,
     delivery::{Acker, Delivery},
     error::{ErrorClass, KinesisError, service::FailureKind},
     position::KinesisPosition,
-    simulation::model::harness::{Harness, error, horizon, millis, name, names, next, seconds, take, within},
+    simulation::model::harness::{
+        CapturedLogs, Harness, error, horizon, millis, name, names, next, seconds, take, within,
+    },
     subscription::{Subscription, descriptor::KinesisStream},
     types::commit::Commit,
 };
 
-/// The harness's stream with a dead-letter stream, and without a limit of attempts.
-fn unlimited() -> KinesisStream {
+/// The harness's stream with a dead-letter stream.
+fn with_dead_letters() -> KinesisStream {
     horizon().dead_letter("dead")
 }
 
@@ -42,8 +45,10 @@ fn counts(subscription: &Subscription) -> (u64, u64, u64, usize) {
 
 // A7
 #[tokio::test(start_paused = true)]
-async fn a_rejected_record_is_a_dead_letter_after_one_attempt_whether_or_not_attempts_have_a_limit() {
-    for (stream, what) in [(unlimited(), "unlimited"), (unlimited().max_attempts(5), "five attempts")] {
+async fn a_rejected_record_is_a_dead_letter_after_one_attempt_whatever_the_limit() {
+    for (stream, what) in
+        [(with_dead_letters(), "five attempts"), (with_dead_letters().max_attempts(u32::MAX), "endless attempts")]
+    {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 3);
         let mut subscription = harness.instance("me").subscribe(stream).await;
@@ -65,17 +70,18 @@ async fn a_rejected_record_is_a_dead_letter_after_one_attempt_whether_or_not_att
 #[tokio::test(start_paused = true)]
 async fn a_record_that_used_up_its_attempts_was_not_rejected() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(unlimited().max_attempts(1)).await;
+    harness.kinesis.put("a", 2);
+    let mut subscription = harness.instance("me").subscribe(with_dead_letters().max_attempts(1)).await;
+    make_suspects(&mut subscription, 1).await;
     next(&mut subscription).await.nack_because("later");
     sleep(seconds(2)).await;
     assert_eq!((dead_letters(&harness), counts(&subscription)), (vec!["a0#1: later, false".into()], (1, 0, 1, 0)));
 }
 
-// A7, X2
+// A7, X2, L12
 #[tokio::test(start_paused = true)]
-async fn without_a_dead_letter_stream_a_rejected_record_is_yielded_as_an_error_and_then_settled() {
-    let harness = Harness::new(&["a"]);
+async fn without_a_dead_letter_stream_a_rejected_record_is_yielded_as_an_error_and_stays_unsettled() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
     harness.kinesis.put("a", 2);
     let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let mut records = take(&mut subscription, 2).await;
@@ -88,15 +94,16 @@ async fn without_a_dead_letter_stream_a_rejected_record_is_yielded_as_an_error_a
     assert_eq!(
         spent.to_string(),
         "stream s, shard a, sequence number a0: rejected in attempt 1: no such customer; set `dead_letter` to keep \
-         such records and continue. The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it"
+         such records and continue. The next start delivers the record again"
     );
     let KinesisError::AttemptsSpent { record, attempts, rejected, reason, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.sequence_number().as_str(), record.payload().as_ref()), ("a0", &b"a0"[..]));
     assert_eq!((attempts, rejected, &*reason), (1, true, "no such customer"));
-    sleep(seconds(2)).await;
-    assert_eq!((harness.checkpoint("a").await.as_str(), counts(&subscription)), ("after a1", (1, 1, 0, 0)));
     assert!(within(&mut subscription, seconds(200)).await.is_empty());
+    assert_eq!((harness.checkpoint("a").await.as_str(), counts(&subscription)), ("at a0", (1, 1, 0, 1)));
+    assert_eq!(logs.with("a record stays unsettled, because it has no dead letter").len(), 1);
+    subscription.close().await;
+    assert_eq!(name(&next(&mut harness.instance("next").subscribe(horizon()).await).await), "a0");
 }
 
 // A7, X2
@@ -106,14 +113,13 @@ async fn a_rejected_record_that_no_dead_letter_can_hold_is_yielded_as_an_error_t
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Rejected);
-    let mut subscription = me.subscribe(unlimited()).await;
+    let mut subscription = me.subscribe(with_dead_letters()).await;
     next(&mut subscription).await.reject("no digit");
     let spent = error(&mut subscription).await;
     assert_eq!(
         spent.to_string(),
         "stream s, shard a, sequence number a0: rejected in attempt 1: no digit; it cannot be a dead letter either. \
-         The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it"
+         The next start delivers the record again"
     );
 }
 
@@ -122,7 +128,7 @@ async fn a_rejected_record_that_no_dead_letter_can_hold_is_yielded_as_an_error_t
 async fn a_decode_error_rejects_its_record_with_the_error_as_the_reason() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(unlimited()).await;
+    let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
     let record = next(&mut subscription).await;
     let number = |bytes: &bytes::Bytes| str::from_utf8(bytes).unwrap().parse::<u64>();
     record.try_map(number).unwrap_err().reject();
@@ -137,21 +143,21 @@ async fn a_record_that_is_rejected_while_the_subscription_closes_is_delivered_by
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(unlimited()).await;
+    let mut subscription = me.subscribe(with_dead_letters()).await;
     let record = next(&mut subscription).await;
     let closing = tokio::spawn(subscription.close());
     sleep(millis(1)).await;
     record.reject("no digit");
     assert_eq!(closing.await.unwrap().given_back[0].deliveries, 1);
     assert_eq!((dead_letters(&harness), harness.checkpoint("a").await.as_str()), (Vec::new(), "at a0"));
-    let again = next(&mut me.subscribe(unlimited()).await).await;
+    let again = next(&mut me.subscribe(with_dead_letters()).await).await;
     assert_eq!((name(&again), again.attempt()), ("a0", 1));
 }
 
 // A6, A7
 #[tokio::test(start_paused = true)]
 async fn rejecting_a_record_from_before_a_seek_writes_nothing() {
-    for stream in [unlimited(), horizon()] {
+    for stream in [with_dead_letters(), horizon()] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 2);
         let mut subscription = harness.instance("me").subscribe(stream).await;
@@ -169,7 +175,7 @@ async fn rejecting_a_record_from_before_a_seek_writes_nothing() {
 async fn rejecting_a_record_of_a_lost_lease_writes_nothing() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(unlimited()).await;
+    let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
     let record = next(&mut subscription).await;
     harness.steal("a", "thief").await;
     assert!(matches!(error(&mut subscription).await, KinesisError::LeaseLost { .. }));
@@ -183,7 +189,7 @@ async fn rejecting_a_record_of_a_lost_lease_writes_nothing() {
 async fn a_batch_is_rejected_as_a_whole_or_by_index() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 9);
-    let mut batches = harness.instance("me").subscribe(unlimited()).await.batches(3).unwrap();
+    let mut batches = harness.instance("me").subscribe(with_dead_letters()).await.batches(3).unwrap();
     let mut batch = async || timeout(seconds(60), batches.next()).await.unwrap().unwrap().unwrap();
     let reasons = ["", "no digit", ""];
     let by_index = |index: usize, _: &Delivery| (!reasons[index].is_empty()).then_some(reasons[index]);
@@ -199,41 +205,8 @@ async fn a_batch_is_rejected_as_a_whole_or_by_index() {
 
 // A7
 #[tokio::test(start_paused = true)]
-async fn the_user_sets_the_pause_of_a_redelivery() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
-    let mut subscription = harness.instance("me").subscribe(horizon()).await;
-    let mut records = take(&mut subscription, 3).await;
-    records.remove(0).nack_after(seconds(90));
-    let (_, acker) = records.remove(0).into_parts();
-    acker.nack_after(seconds(0));
-    records.into_iter().collect::<Batch>().nack_after(seconds(7));
-    let mut seen = Vec::new();
-    for _ in 0..3 {
-        let record = next(&mut subscription).await;
-        seen.push(format!("{}#{} at {}", name(&record), record.attempt(), harness.millis() / 1_000));
-        record.ack();
-    }
-    assert_eq!(seen, ["a1#2 at 0", "a2#2 at 7", "a0#2 at 90"]);
-    assert_eq!(counts(&subscription), (0, 0, 0, 0));
-}
-
-// A7
-#[tokio::test(start_paused = true)]
-async fn a_pause_of_the_user_gives_no_attempt_beyond_the_limit() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(unlimited().max_attempts(2)).await;
-    next(&mut subscription).await.nack_after(seconds(3));
-    next(&mut subscription).await.nack_after(seconds(3));
-    sleep(seconds(1)).await;
-    assert_eq!((dead_letters(&harness), harness.millis() / 1_000), (vec!["a0#2: given back, false".to_owned()], 4));
-}
-
-// A7
-#[tokio::test(start_paused = true)]
 async fn a_rejected_record_blocks_its_key_neither_before_its_dead_letter_is_written_nor_before_its_error() {
-    for stream in [unlimited(), horizon()] {
+    for (stream, checkpoint) in [(with_dead_letters(), "after a2"), (horizon(), "at a0")] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", "xxx");
         let me = harness.instance("me");
@@ -254,7 +227,7 @@ async fn a_rejected_record_blocks_its_key_neither_before_its_dead_letter_is_writ
         }
         assert_eq!(done, ["a0#1 at 0", "a0#2 at 1", "a1#1 at 1", "a2#1 at 1"]);
         sleep(seconds(5)).await;
-        assert_eq!(harness.checkpoint("a").await, "after a2");
+        assert_eq!(harness.checkpoint("a").await, checkpoint);
     }
 }
 
@@ -264,7 +237,7 @@ async fn a_key_whose_record_is_rejected_while_closing_does_not_go_on() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_keys("a", "xx");
     let me = harness.instance("me");
-    let subscription = me.subscribe(unlimited()).await;
+    let subscription = me.subscribe(with_dead_letters()).await;
     let closer = subscription.closer();
     let work = subscription.buffer_by_key(2, async |delivery| {
         sleep(seconds(1)).await;

@@ -10,7 +10,9 @@ use crate::{
     AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, Held, KinesisPosition, KinesisStream,
     Lease, MemoryLeaseStore, Renewal, SinkClaim, StoreError, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, error, horizon, millis, name, names, next, range, seconds, take, within},
+        harness::{
+            CapturedLogs, Harness, error, horizon, millis, name, names, next, range, reliable, seconds, take, within,
+        },
         kinesis::OnTrimmed,
         script::{Fault, Rule},
         scripted_table::TableOp,
@@ -186,14 +188,27 @@ async fn a_sink_that_stores_positions_neither_reads_nor_writes_acks() {
 
 // A17
 #[tokio::test(start_paused = true)]
-async fn user_records_are_remembered_until_deaggregate_changes() {
-    for (stream, expected) in [(remembering(), &["a0", "a1:1", "a5"][..]), (remembering(), &["a0", "a4", "a5", "a6"])] {
+async fn user_records_are_remembered_unless_the_next_reader_refuses_aggregates() {
+    for (stream, expected) in
+        [(remembering(), &["a0", "a1:1", "a5"][..]), (remembering().refuse_aggregates(), &["a0", "a4", "a5", "a6"])]
+    {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         harness.kinesis.put_aggregate("a", 3);
         harness.kinesis.put("a", 3);
         leave_gaps(&harness, remembering(), 7, |index| [0, 2, 5].contains(&index)).await;
         assert_eq!(rest(&harness, stream).await, expected);
+    }
+}
+
+// A17
+#[tokio::test(start_paused = true)]
+async fn acks_that_count_whole_records_are_valid_under_every_setting() {
+    for stream in [remembering().refuse_aggregates(), remembering(), remembering().discard_foreign_hash_keys()] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        leave_gaps(&harness, remembering().refuse_aggregates(), 10, |index| index == 2 || index == 6).await;
+        assert_eq!(rest(&harness, stream).await, ["a2", "a6"]);
     }
 }
 
@@ -319,7 +334,7 @@ async fn takes_without_a_response_keep_the_acks() {
     let harness = with_two_gaps().await;
     let instance = harness.instance("new");
     instance.table.script.plan(Rule::on(TableOp::Take).times(2), Fault::LoseAnswer(StoreError::new("lost")));
-    let records = instance.subscribe(remembering().stop_at_tip()).await;
+    let records = instance.subscribe(reliable().remember_acks().stop_at_tip()).await;
     assert_eq!(names(&records.try_collect::<Vec<_>>().await.unwrap()), ["a2", "a6"]);
 }
 
@@ -472,22 +487,21 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
     }
 }
 
-// A17, A7
+// A17, A7, L12
 #[tokio::test(start_paused = true)]
-async fn a_record_that_only_an_error_carries_comes_again_unless_the_checkpoint_has_passed_it() {
+async fn the_acks_end_before_a_record_that_only_an_error_carries() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 300);
     let mut old = harness.instance("old").subscribe(remembering()).await;
     let mut kept = ack_except(&mut old, 300, |index| [1, 3, 100].contains(&index)).await;
-    let gap = kept.remove(1);
+    let gap = kept.remove(0);
     for malformed in kept {
         malformed.reject("malformed");
         error(&mut old).await;
     }
     drop(gap);
     old.close().await;
-    let again = rest(&harness, remembering()).await;
-    assert!(again[0] == "a3" && again.ends_with(&range("a", 100..300)), "{again:?}");
+    assert_eq!(rest(&harness, remembering()).await, [range("a", 1..2), range("a", 3..300)].concat());
 }
 
 // A17, A10

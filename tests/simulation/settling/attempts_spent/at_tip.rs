@@ -2,17 +2,16 @@
 
 use tokio::time::sleep;
 
-use super::{dead_letters, with_attempts, with_refused_dead_letters};
+use super::{dead_letters, make_suspects, with_attempts, with_refused_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
 };
 
 use crate::{
-    delivery::Delivery,
     error::{KinesisError, service::FailureKind},
     lease::Held,
-    simulation::model::harness::{Harness, horizon, item, name, next, seconds, take},
+    simulation::model::harness::{Harness, horizon, item, name, next, seconds},
     subscription::Subscription,
 };
 
@@ -44,14 +43,15 @@ async fn at_the_tip_the_stream_ends_once_every_dead_letter_is_written() {
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(2), FailureKind::Throttled);
     me.service.script.plan(Rule::on(ServiceOp::PutRecord), Fault::Delay(seconds(5)));
     let mut subscription = me.subscribe(with_attempts(1).stop_at_tip()).await;
+    make_suspects(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
-    assert_eq!(to_the_end(&mut subscription).await, ["a1", "no dead letter", "no dead letter"]);
-    assert_eq!((harness.millis() / 1_000, dead_letters(&harness)), (8, vec!["a0: given back".to_owned()]));
+    assert_eq!(to_the_end(&mut subscription).await, ["no dead letter", "no dead letter"]);
+    assert_eq!((harness.millis() / 1_000, dead_letters(&harness)), (9, vec!["a0: given back".to_owned()]));
     assert!(subscription.close().await.is_clean());
     assert_eq!(harness.checkpoint("a").await, "after a1");
 }
 
-// A7, X2
+// A7, X2, L12, B6
 #[tokio::test(start_paused = true)]
 async fn at_the_tip_the_stream_ends_after_the_errors_that_carry_spent_records() {
     for (stream, refused_after) in [(horizon().max_attempts(1), 0), (with_attempts(1), 5)] {
@@ -61,12 +61,13 @@ async fn at_the_tip_the_stream_ends_after_the_errors_that_carry_spent_records() 
         let refusal = Fault::FailAfter(seconds(refused_after), FailureKind::Rejected);
         me.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), refusal);
         let mut subscription = me.subscribe(stream.stop_at_tip()).await;
-        let mut records = take(&mut subscription, 3).await;
-        records.remove(1).nack();
-        records.into_iter().for_each(Delivery::ack);
+        next(&mut subscription).await.ack();
+        make_suspects(&mut subscription, 1).await;
+        next(&mut subscription).await.nack();
         assert_eq!(to_the_end(&mut subscription).await, ["a1 is spent"]);
-        assert!(subscription.close().await.is_clean());
-        assert_eq!(harness.checkpoint("a").await, "after a2");
+        let report = subscription.close().await;
+        assert_eq!((report.is_complete(), report.given_back[0].deliveries), (false, 1));
+        assert_eq!(harness.checkpoint("a").await, "after a0");
     }
 }
 
@@ -77,7 +78,7 @@ async fn at_the_tip_the_stream_does_not_wait_for_dead_letters_of_a_lost_shard() 
     harness.kinesis.put("a", 1);
     let me = with_refused_dead_letters(&harness, "me");
     let mut subscription = me.subscribe(with_attempts(1).stop_at_tip()).await;
-    next(&mut subscription).await.nack();
+    next(&mut subscription).await.reject("malformed");
     let holder = async {
         sleep(seconds(10)).await;
         harness.steal("a", "other").await;

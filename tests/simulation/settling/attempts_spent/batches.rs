@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use tokio::time::{Duration, sleep, timeout};
 
-use super::{dead_letters, with_attempts};
+use super::{dead_letters, make_suspects, with_attempts};
 
 use crate::{
     adapters::batches::{Batches, batch::Batch},
@@ -26,39 +26,45 @@ async fn batch(batches: &mut Batches) -> Batch {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_batch_counts_one_attempt_for_each_record() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
+    harness.kinesis.put("a", 6);
     let mut batches = harness.instance("me").subscribe(with_attempts(2)).await.batches(3).unwrap();
     drop(batch(&mut batches).await);
+    // This batch shows that the sink works.
+    batch(&mut batches).await.ack();
     let again = batch(&mut batches).await;
     assert_eq!(again.iter().map(Delivery::attempt).collect::<Vec<_>>(), [2, 2, 2]);
     drop(again);
     sleep(seconds(2)).await;
     assert_eq!(dead_letters(&harness), ["a0: dropped", "a1: dropped", "a2: dropped"]);
-    assert_eq!(harness.checkpoint("a").await, "after a2");
+    assert_eq!(harness.checkpoint("a").await, "after a5");
 }
 
 // A7
 #[tokio::test(start_paused = true)]
 async fn the_failed_records_of_a_batch_become_dead_letters_and_block_no_checkpoint() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 6);
-    let mut batches = harness.instance("me").subscribe(with_attempts(1)).await.batches(2).unwrap();
+    harness.kinesis.put("a", 7);
+    let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
+    make_suspects(&mut subscription, 6).await;
+    let mut batches = subscription.batches(2).unwrap();
     let failed = |place: usize, _: &Delivery| place == 0;
     assert_eq!(batch(&mut batches).await.commit_except(failed).await.unwrap(), Commit::Deferred);
     batch(&mut batches).await.nack_because("too many");
     assert_eq!(batch(&mut batches).await.commit_first(1).await.unwrap(), Commit::Deferred);
     sleep(seconds(2)).await;
     assert_eq!(dead_letters(&harness), ["a0: given back", "a2: too many", "a3: too many", "a5: given back"]);
-    assert_eq!(harness.checkpoint("a").await, "after a5");
+    assert_eq!(harness.checkpoint("a").await, "after a6");
 }
 
 // A2, A7
 #[tokio::test(start_paused = true)]
 async fn records_of_an_unyielded_batch_become_no_dead_letters() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
+    harness.kinesis.put("a", 4);
     let me = harness.instance("me");
-    let mut batches = me.subscribe(with_attempts(1)).await.batches(10).unwrap().max_wait(seconds(60));
+    let mut subscription = me.subscribe(with_attempts(1)).await;
+    make_suspects(&mut subscription, 3).await;
+    let mut batches = subscription.batches(10).unwrap().max_wait(seconds(60));
     assert!(timeout(seconds(5), batches.next()).await.is_err());
     drop(batches);
     sleep(seconds(5)).await;

@@ -3,7 +3,7 @@
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep, timeout};
 
-use super::{dead_letters, with_attempts, with_refused_dead_letters};
+use super::{dead_letters, make_suspects, with_attempts, with_refused_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -14,13 +14,28 @@ use crate::{
     delivery::Delivery,
     error::{KinesisError, service::FailureKind},
     position::KinesisPosition,
-    simulation::model::harness::{Harness, horizon, millis, name, names, seconds, within},
+    simulation::model::harness::{
+        Harness, Instance, horizon, millis, name, names, range, reliable, seconds, take, within,
+    },
+    subscription::{Subscription, descriptor::KinesisStream},
 };
 
-/// Gives `a0` back at its first attempt, and settles all others. Returns the record, its attempt and the time.
+/// One attempt and dead letters. The stream hides the failed writes of dead letters.
+fn hiding_failed_writes() -> KinesisStream {
+    reliable().max_attempts(1).dead_letter("dead")
+}
+
+/// A subscription at second 1, whose next record is `a0` at its last attempt. `a1` is settled.
+async fn before_the_last_attempt(me: &Instance, stream: KinesisStream) -> Subscription {
+    let mut subscription = me.subscribe(stream).await;
+    make_suspects(&mut subscription, 1).await;
+    subscription
+}
+
+/// Gives `a0` back until second 2, and settles all others. Returns the record, its attempt and the time.
 fn but_the_first(harness: &Harness, delivery: Delivery) -> String {
     let what = format!("{}#{} at {}", name(&delivery), delivery.attempt(), harness.millis() / 1_000);
-    if name(&delivery) == "a0" && harness.millis() < 1_000 {
+    if name(&delivery) == "a0" && harness.millis() < 2_000 {
         delivery.nack_because("not yet");
     } else {
         delivery.ack();
@@ -47,16 +62,16 @@ async fn results_within(
 #[tokio::test(start_paused = true)]
 async fn a_key_continues_once_its_dead_letter_is_written_and_other_keys_continue_meanwhile() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_keys("a", "xxyx");
+    harness.kinesis.put_keys("a", "xwxyx");
     let me = harness.instance("me");
     me.service.script.plan(Rule::on(ServiceOp::PutRecord), Fault::Delay(seconds(5)));
-    let mut work =
-        me.subscribe(with_attempts(1)).await.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
+    let subscription = before_the_last_attempt(&me, with_attempts(1)).await;
+    let mut work = subscription.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
     let done = results_within(&mut work, seconds(20)).await;
-    assert_eq!(done, ["a0#1 at 0", "a2#1 at 0", "a1#1 at 5", "a3#1 at 5"]);
+    assert_eq!(done, ["a0#1 at 1", "a3#1 at 1", "a2#1 at 6", "a4#1 at 6"]);
     assert_eq!(
         (dead_letters(&harness), harness.checkpoint("a").await.as_str()),
-        (vec!["a0: not yet".to_owned()], "after a3")
+        (vec!["a0: not yet".to_owned()], "after a4")
     );
 }
 
@@ -64,51 +79,58 @@ async fn a_key_continues_once_its_dead_letter_is_written_and_other_keys_continue
 #[tokio::test(start_paused = true)]
 async fn a_key_waits_while_its_dead_letter_fails() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_keys("a", "xx");
+    harness.kinesis.put_keys("a", "xwx");
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(3), FailureKind::Throttled);
-    let subscription = me.subscribe(with_attempts(1)).await;
+    let subscription = before_the_last_attempt(&me, hiding_failed_writes()).await;
     let mut work = subscription.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
-    assert_eq!(results_within(&mut work, seconds(20)).await, ["a0#1 at 0", "a1#1 at 7"]);
+    assert_eq!(results_within(&mut work, seconds(20)).await, ["a0#1 at 1", "a2#1 at 8"]);
 }
 
-// A7, X2
+// A7, X2, L12
 #[tokio::test(start_paused = true)]
-async fn without_a_dead_letter_a_key_continues_after_the_error() {
+async fn without_a_dead_letter_a_key_waits_after_the_error_and_other_keys_continue() {
     let spent = "stream s, shard a, sequence number a0: given up after attempt 1: not yet";
     for (stream, refused) in [(horizon().max_attempts(1), false), (with_attempts(1), true)] {
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put_keys("a", "xx");
+        harness.kinesis.put_keys("a", "xwx");
         let me = harness.instance("me");
         me.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Rejected);
-        let mut work =
-            me.subscribe(stream).await.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
+        let subscription = before_the_last_attempt(&me, stream).await;
+        let mut work = subscription.buffer_by_key(10, async |delivery| Ok(but_the_first(&harness, delivery)));
         let done = results_within(&mut work, seconds(20)).await;
-        assert_eq!((done[0].as_str(), done[2].as_str(), done.len()), ("a0#1 at 0", "a1#1 at 0", 3));
+        assert_eq!((done[0].as_str(), done.len()), ("a0#1 at 1", 2), "{done:?}");
         assert!(done[1].starts_with(spent), "{done:?}");
         assert_eq!(
             (done[1].contains("cannot be a dead letter"), harness.checkpoint("a").await.as_str()),
-            (refused, "after a1")
+            (refused, "at a0")
         );
+        harness.kinesis.put_keys("a", "xy");
+        let later = results_within(&mut work, seconds(200)).await;
+        assert!(matches!(&later[..], [only] if only.starts_with("a4#1")), "{later:?}");
     }
 }
 
 // A6, A7
 #[tokio::test(start_paused = true)]
 async fn after_a_seek_no_key_waits_for_earlier_dead_letters_or_errors() {
-    for (stream, spent) in [(with_attempts(1), "DeadLetter"), (horizon().max_attempts(1), "AttemptsSpent")] {
+    for (stream, spent) in [(hiding_failed_writes(), "DeadLetter"), (horizon().max_attempts(1), "AttemptsSpent")] {
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put_keys("a", "xxy");
+        harness.kinesis.put_keys("a", "xwxy");
         let me = with_refused_dead_letters(&harness, "me");
-        let subscription = me.subscribe(stream).await;
+        let subscription = before_the_last_attempt(&me, stream).await;
         let seeker = subscription.seeker();
         let mut work = subscription.buffer_by_key(1, async |delivery| Ok(but_the_first(&harness, delivery)));
         // The error waits where the test does not poll for it.
-        assert_eq!(work.next().await.unwrap().unwrap(), "a0#1 at 0", "{spent}");
+        assert_eq!(work.next().await.unwrap().unwrap(), "a0#1 at 1", "{spent}");
         sleep(seconds(5)).await;
         seeker.seek(KinesisPosition::horizon()).await.unwrap();
-        assert_eq!(results_within(&mut work, seconds(20)).await, ["a0#1 at 5", "a1#1 at 5", "a2#1 at 5"], "{spent}");
-        assert_eq!((dead_letters(&harness).len(), harness.checkpoint("a").await.as_str()), (0, "after a2"));
+        assert_eq!(
+            results_within(&mut work, seconds(20)).await,
+            ["a0#1 at 6", "a1#1 at 6", "a2#1 at 6", "a3#1 at 6"],
+            "{spent}"
+        );
+        assert_eq!((dead_letters(&harness).len(), harness.checkpoint("a").await.as_str()), (0, "after a3"));
     }
 }
 
@@ -116,37 +138,53 @@ async fn after_a_seek_no_key_waits_for_earlier_dead_letters_or_errors() {
 #[tokio::test(start_paused = true)]
 async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
     let harness = Harness::new(&["a", "b"]);
-    harness.kinesis.put_keys("a", "xx");
-    harness.kinesis.put_keys("b", "yy");
+    harness.kinesis.put_keys("a", "x");
+    harness.kinesis.put_keys("b", "y");
     let me = with_refused_dead_letters(&harness, "A");
-    let subscription = me.subscribe(with_attempts(1)).await;
+    let mut subscription = me.subscribe(hiding_failed_writes()).await;
+    // The second record of each shard shows that the sink works.
+    let failing = take(&mut subscription, 2).await;
+    harness.kinesis.put_keys("a", "w");
+    harness.kinesis.put_keys("b", "w");
+    sleep(seconds(3)).await;
+    failing.into_iter().for_each(Delivery::nack);
+    take(&mut subscription, 2).await.into_iter().for_each(Delivery::ack);
     let stats = subscription.stats_handle();
     let work = async |delivery: Delivery| {
-        delivery.nack();
+        if name(&delivery).ends_with('0') {
+            delivery.nack();
+        } else {
+            delivery.ack();
+        }
         Ok(String::new())
     };
     let mut work = subscription.buffer_by_key(10, work);
-    // The first record of each key has used up its attempts; the second one waits behind it.
-    assert_eq!(results_within(&mut work, seconds(1)).await.len(), 2);
+    // The first record of each shard uses up its attempts, and the third one waits behind it.
+    assert_eq!(results_within(&mut work, seconds(2)).await.len(), 2);
+    harness.kinesis.put_keys("a", "x");
+    harness.kinesis.put_keys("b", "y");
+    assert_eq!(results_within(&mut work, seconds(3)).await, [""; 0]);
+    // No delivery is open, so the hand-over does not wait for `drain_timeout`.
     let mut other = harness.instance("B").subscribe(horizon()).await;
     let (_, came) = tokio::join!(results_within(&mut work, seconds(10)), within(&mut other, seconds(10)));
     let (gone, kept) = if name(&came[0]).starts_with('a') { ("a", "b") } else { ("b", "a") };
-    assert_eq!(names(&came), [format!("{gone}0"), format!("{gone}1")]);
+    assert_eq!(names(&came), range(gone, 0..3));
     assert!(came.iter().all(|delivery| delivery.attempt() == 1));
-    assert!(harness.millis() < 15_000, "no delivery of it is open");
     let open: Vec<usize> = stats.snapshot().shards.iter().map(|shard| shard.in_flight).collect();
     assert_eq!(open, if gone == "a" { [0, 2] } else { [2, 0] });
     me.service.script.heal();
     assert_eq!(results_within(&mut work, seconds(100)).await.len(), 1);
-    assert_eq!(dead_letters(&harness), [format!("{kept}0: given back"), format!("{kept}1: given back")]);
+    assert_eq!(dead_letters(&harness), [format!("{kept}0: given back")]);
+    assert_eq!(harness.checkpoint(kept).await, format!("after {kept}2"));
 }
 
 // A2, A7
 #[tokio::test(start_paused = true)]
 async fn a_record_that_only_waited_for_its_key_spends_no_attempt_and_keeps_its_place() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_keys("a", "xxx");
+    harness.kinesis.put_keys("a", "xxxw");
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
+    make_suspects(&mut subscription, 3).await;
     let work = async |delivery: Delivery| -> Result<(), KinesisError> {
         sleep(seconds(60)).await;
         delivery.ack();
@@ -167,5 +205,5 @@ async fn a_record_that_only_waited_for_its_key_spends_no_attempt_and_keeps_its_p
     };
     let by_key = (&mut subscription).buffer_by_key(10, shown);
     let done: Vec<String> = by_key.take(4).try_collect().await.unwrap();
-    assert_eq!(done, ["a3#1", "a1#1", "a2#1", "a4#1"]);
+    assert_eq!(done, ["a4#1", "a1#1", "a2#1", "a5#1"]);
 }

@@ -4,7 +4,7 @@ use std::error::Error as _;
 
 use tokio::time::sleep;
 
-use super::{dead_letters, seconds_of_writes, stats, with_attempts};
+use super::{dead_letters, make_suspects, seconds_of_writes, stats, with_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -17,15 +17,14 @@ use crate::{
     simulation::model::harness::{Harness, error, horizon, item, name, next, seconds, take, within},
 };
 
-// A7, X2, R12
+// A7, X2, L12
 #[tokio::test(start_paused = true)]
-async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_then_settled() {
+async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_stays_unsettled() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
     let mut subscription = harness.instance("me").subscribe(horizon().max_attempts(2)).await;
-    let mut records = take(&mut subscription, 3).await;
-    records.remove(1).nack();
-    records.into_iter().for_each(Delivery::ack);
+    next(&mut subscription).await.ack();
+    make_suspects(&mut subscription, 1).await;
     let again = next(&mut subscription).await;
     assert_eq!((name(&again), again.attempt()), ("a1", 2));
     again.nack_because("no such customer");
@@ -36,26 +35,28 @@ async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_
     assert_eq!(
         spent.to_string(),
         "stream s, shard a, sequence number a1: given up after attempt 2: no such customer; set `dead_letter` to keep \
-         such records and continue. The record is skipped: a restart delivers it again only if the checkpoint has not \
-         passed it"
+         such records and continue. The next start delivers the record again"
     );
     let KinesisError::AttemptsSpent { record, attempts, reason, source, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.payload().as_ref(), record.partition_key(), record.stream()), (&b"a1"[..], Some("k"), "s"));
     assert_eq!((record.shard().as_str(), record.sequence_number().as_str(), record.headers().len()), ("a", "a1", 0));
     assert_eq!((attempts, &*reason, source.is_none()), (2, "no such customer", true));
-    sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a2");
-    let shard = stats(&subscription);
-    assert_eq!((shard.redeliveries, shard.spent, shard.dead_letters, shard.in_flight), (1, 1, 0, 0));
     assert!(within(&mut subscription, seconds(200)).await.is_empty());
+    assert_eq!(harness.checkpoint("a").await, "after a0");
+    let shard = stats(&subscription);
+    assert_eq!((shard.redeliveries, shard.spent, shard.dead_letters, shard.in_flight), (1, 1, 0, 1));
+    subscription.close().await;
+    let again = next(&mut harness.instance("next").subscribe(horizon()).await).await;
+    assert_eq!((name(&again), again.attempt()), ("a1", 1));
 }
 
 // X2
 #[tokio::test(start_paused = true)]
 async fn every_spent_record_is_yielded_as_a_separate_error() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
+    harness.kinesis.put("a", 4);
     let mut subscription = harness.instance("me").subscribe(horizon().max_attempts(1)).await;
+    make_suspects(&mut subscription, 3).await;
     take(&mut subscription, 3).await.into_iter().for_each(Delivery::nack);
     for number in ["a0", "a1", "a2"] {
         let KinesisError::AttemptsSpent { record, .. } = error(&mut subscription).await else { panic!("{number}") };
@@ -70,8 +71,8 @@ async fn a_record_stays_unsettled_while_its_dead_letter_fails_and_its_shard_cont
     harness.kinesis.put("a", 3);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(4), FailureKind::Throttled);
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    next(&mut subscription).await.nack();
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    next(&mut subscription).await.reject("malformed");
     let rest = take(&mut subscription, 2).await;
     let failed = error(&mut subscription).await;
     assert_eq!(failed.class(), ErrorClass::Transient);
@@ -100,8 +101,8 @@ async fn a_missing_or_denied_dead_letter_stream_is_tried_once_a_minute() {
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(16), FailureKind::NotFound);
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(2), FailureKind::Denied);
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    take(&mut subscription, 20).await.into_iter().for_each(Delivery::nack);
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    take(&mut subscription, 20).await.into_iter().for_each(|record| record.reject("malformed"));
     sleep(seconds(300)).await;
     let expected = [[0; 16].as_slice(), &[60, 120], &[180; 20]].concat();
     assert_eq!(seconds_of_writes(&me), expected);
@@ -119,8 +120,8 @@ async fn a_letter_that_is_too_large_names_its_record_and_one_that_is_refused_oth
     harness.kinesis.put_data("a", vec![b'.'; (10 << 20) - 1]);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Rejected);
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    take(&mut subscription, 2).await.into_iter().for_each(Delivery::nack);
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    take(&mut subscription, 2).await.into_iter().for_each(|record| record.reject("malformed"));
     let KinesisError::AttemptsSpent { record, source: Some(source), .. } = error(&mut subscription).await else {
         panic!("another error")
     };
@@ -130,7 +131,7 @@ async fn a_letter_that_is_too_large_names_its_record_and_one_that_is_refused_oth
     let written = harness.kinesis.written().remove(0);
     let letter = DeadLetter::parse(&written.key, written.data).unwrap();
     assert_eq!((letter.record().sequence_number().as_str(), letter.has_payload()), ("a1", false));
-    assert_eq!(harness.checkpoint("a").await, "after a1");
+    assert_eq!(harness.checkpoint("a").await, "at a0");
     assert_eq!((stats(&subscription).spent, stats(&subscription).dead_letters), (2, 1));
 }
 
@@ -141,8 +142,8 @@ async fn a_panic_in_a_dead_letter_write_ends_the_subscription() {
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
     me.service.script.plan(Rule::on(ServiceOp::PutRecord), Fault::Panic);
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    next(&mut subscription).await.nack();
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    next(&mut subscription).await.reject("malformed");
     assert!(matches!(error(&mut subscription).await, KinesisError::Interrupted { .. }));
     assert!(item(&mut subscription).await.is_none());
 }

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use futures::future::pending;
 use tokio::time::{Instant, sleep};
 
-use super::stats;
+use super::{make_suspects, stats};
 use crate::{
-    DeadLetter, Delivery, ErrorClass, Health, KinesisError, KinesisStream, Stall, Subscription, TooOld,
+    DeadLetter, ErrorClass, Health, KinesisError, KinesisStream, Stall, Subscription, TooOld,
     error::chain::ErrorChain,
-    simulation::model::harness::{Harness, error, horizon, item, millis, next, seconds, take, within},
+    simulation::model::harness::{Harness, error, horizon, item, millis, next, reliable, seconds, take, within},
     util::mutex::lock,
 };
 
@@ -75,11 +75,11 @@ impl Table {
 // A7
 #[tokio::test(start_paused = true)]
 async fn a_spent_record_is_settled_once_the_function_has_stored_it() {
-    let table = Table::new(1);
+    let table = Table::new(2);
     let mut subscription = table.subscribe(horizon().max_attempts(2), &[Call::Takes(10)]).await;
-    next(&mut subscription).await.nack();
+    make_suspects(&mut subscription, 1).await;
     next(&mut subscription).await.nack_because("no such customer");
-    assert_eq!([table.checkpoint_after(9).await, table.checkpoint_after(3).await], ["at a0", "after a0"]);
+    assert_eq!([table.checkpoint_after(9).await, table.checkpoint_after(3).await], ["at a0", "after a1"]);
     assert_eq!((table.seconds(), stats(&subscription).dead_letters), (vec![1], 1));
     let (_, letter) = lock(&table.calls).remove(0);
     assert_eq!((letter.record().payload().as_ref(), letter.consumer()), (&b"a0"[..], "test"));
@@ -91,8 +91,8 @@ async fn a_spent_record_is_settled_once_the_function_has_stored_it() {
 #[tokio::test(start_paused = true)]
 async fn sixteen_calls_run_at_a_time() {
     let table = Table::new(20);
-    let mut subscription = table.subscribe(horizon().max_attempts(1), &[Call::Takes(5); 20]).await;
-    take(&mut subscription, 20).await.into_iter().for_each(Delivery::nack);
+    let mut subscription = table.subscribe(horizon(), &[Call::Takes(5); 20]).await;
+    take(&mut subscription, 20).await.into_iter().for_each(|record| record.reject("malformed"));
     assert_eq!(table.checkpoint_after(12).await, "after a19");
     assert_eq!(table.seconds(), [[0; 16].as_slice(), &[5; 4]].concat());
 }
@@ -121,10 +121,21 @@ async fn a_hanging_call_times_out_and_is_retried() {
     assert_eq!((&*table.checkpoint_after(3).await, table.seconds()), ("after a0", vec![0, 31]));
 }
 
-// A7, X1
+// A7, A15
 #[tokio::test(start_paused = true)]
-async fn a_panic_ends_the_subscription_and_settles_nothing() {
+async fn a_call_that_panics_is_retried() {
     let (table, mut subscription) = Table::rejecting(&[Call::Panics]).await;
+    let failed = error(&mut subscription).await;
+    assert!(matches!(failed, KinesisError::DeadLetterFunction { .. }), "{failed}");
+    assert_eq!((&*table.checkpoint_after(3).await, table.seconds()), ("after a0", vec![0, 1]));
+}
+
+// A7, A15, X1
+#[tokio::test(start_paused = true)]
+async fn panics_for_ten_records_in_a_row_end_the_subscription_and_settle_nothing() {
+    let table = Table::new(10);
+    let mut subscription = table.subscribe(reliable(), &[Call::Panics; 10]).await;
+    take(&mut subscription, 10).await.into_iter().for_each(|record| record.reject("malformed"));
     assert!(matches!(error(&mut subscription).await, KinesisError::Interrupted { .. }));
     assert!(item(&mut subscription).await.is_none());
     assert_eq!(next(&mut table.harness.instance("next").subscribe(horizon()).await).await.payload(), "a0");

@@ -22,7 +22,7 @@ use crate::{
 struct ConsumerRun {
     harness: Harness,
     rng: Rng,
-    /// The records that were acknowledged, or carried by an error.
+    /// The records that were acknowledged.
     done: BTreeSet<String>,
     given_back: BTreeSet<String>,
 }
@@ -62,9 +62,7 @@ impl ConsumerRun {
                     delivery.ack();
                 }
                 Err(KinesisError::AttemptsSpent { record, .. }) => {
-                    let number = record.sequence_number().to_string();
-                    assert!(self.given_back.contains(&number));
-                    self.done.insert(number);
+                    assert!(self.given_back.contains(record.sequence_number().as_str()));
                 }
                 Err(error) => {
                     assert!(matches!(error.class(), ErrorClass::Transient | ErrorClass::Lasting), "{error}");
@@ -92,7 +90,7 @@ impl ConsumerRun {
     }
 }
 
-// A3, A7, X2
+// A3, A7, X2, L12
 #[tokio::test(start_paused = true)]
 async fn under_random_faults_no_checkpoint_passes_a_record_that_is_neither_settled_nor_a_dead_letter() {
     for seed in sampled(2, seeds(100)) {

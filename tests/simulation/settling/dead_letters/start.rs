@@ -2,7 +2,7 @@
 
 use tokio::time::sleep;
 
-use super::{dead_letters, with_attempts};
+use super::{dead_letters, with_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -35,7 +35,7 @@ fn created(me: &Instance) -> Vec<String> {
 async fn a_missing_dead_letter_stream_fails_the_start_at_once_and_takes_no_lease() {
     let harness = without_dead();
     let me = harness.instance("me");
-    let error = refusal(&me, with_attempts(1)).await;
+    let error = refusal(&me, with_dead_letters()).await;
     assert!(matches!(&error, KinesisError::DeadLetterStream { dead_letter, .. } if &**dead_letter == "dead"));
     assert_eq!(
         ErrorChain(&error).to_string(),
@@ -50,10 +50,10 @@ async fn a_missing_dead_letter_stream_fails_the_start_at_once_and_takes_no_lease
 async fn a_missing_dead_letter_stream_is_created_once_if_that_is_allowed() {
     let harness = without_dead();
     let me = harness.instance("me");
-    let stream = || with_attempts(1).dead_letter_if_missing(3);
+    let stream = || with_dead_letters().dead_letter_if_missing(3);
     let mut subscription = me.subscribe(stream()).await;
     assert_eq!(created(&me), ["dead 3"]);
-    next(&mut subscription).await.nack();
+    next(&mut subscription).await.reject("malformed");
     sleep(seconds(2)).await;
     assert_eq!(dead_letters(&harness), ["a0"]);
     subscription.close().await;
@@ -68,7 +68,7 @@ async fn the_dead_letter_stream_is_created_with_the_size_limit_of_its_source() {
         let harness = without_dead();
         harness.kinesis.take_records_of(kib);
         let me = harness.instance("me");
-        let _subscription = me.subscribe(with_attempts(1).dead_letter_if_missing(1)).await;
+        let _subscription = me.subscribe(with_dead_letters().dead_letter_if_missing(1)).await;
         assert_eq!(created(&me), [expected]);
     }
 }
@@ -78,7 +78,7 @@ async fn the_dead_letter_stream_is_created_with_the_size_limit_of_its_source() {
 async fn it_is_no_error_if_another_instance_creates_the_dead_letter_stream_first() {
     let harness = without_dead();
     let (one, other) = (harness.instance("one"), harness.instance("other"));
-    let stream = || with_attempts(1).dead_letter_if_missing(1);
+    let stream = || with_dead_letters().dead_letter_if_missing(1);
     one.service.script.plan(Rule::on(ServiceOp::CreateStream), Fault::Delay(seconds(1)));
     let (_one, _other) = tokio::join!(one.subscribe(stream()), other.subscribe(stream()));
     assert_eq!((created(&one), created(&other)), (vec!["dead 1".to_owned()], vec!["dead 1".to_owned()]));
@@ -90,7 +90,7 @@ async fn a_dead_letter_stream_that_cannot_be_created_fails_the_start() {
     let harness = without_dead();
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::CreateStream).always(), FailureKind::Denied);
-    let error = refusal(&me, with_attempts(1).dead_letter_if_missing(1)).await;
+    let error = refusal(&me, with_dead_letters().dead_letter_if_missing(1)).await;
     assert!(matches!(error, KinesisError::Denied { .. }));
     assert_eq!(error.to_string(), "access denied: kinesis:CreateStream on stream dead");
 }
@@ -105,7 +105,7 @@ async fn a_dead_letter_stream_that_cannot_be_described_is_logged_once_and_used()
         (FailureKind::Unavailable, 60_000..=60_000),
     ];
     for (kind, millis) in table {
-        for stream in [with_attempts(1), with_attempts(1).dead_letter_if_missing(1)] {
+        for stream in [with_dead_letters(), with_dead_letters().dead_letter_if_missing(1)] {
             let logged = CapturedLogs::new();
             let harness = Harness::new(&["a"]);
             harness.kinesis.put("a", 1);
@@ -115,7 +115,7 @@ async fn a_dead_letter_stream_that_cannot_be_described_is_logged_once_and_used()
             assert!(millis.contains(&harness.millis()), "{kind:?}: {}", harness.millis());
             let said = logged.with("it is not known whether the dead-letter stream exists");
             assert_eq!((said.len(), said[0].contains("dead_letter=dead")), (1, true), "{said:?}");
-            next(&mut subscription).await.nack();
+            next(&mut subscription).await.reject("malformed");
             sleep(seconds(2)).await;
             assert_eq!((dead_letters(&harness), created(&me)), (vec!["a0".to_owned()], Vec::new()));
             subscription.close().await;
@@ -129,14 +129,16 @@ async fn a_describe_of_the_dead_letter_stream_that_fails_for_now_is_repeated() {
     let harness = without_dead();
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::DescribeStreamSummary).after(1).times(2), FailureKind::Unavailable);
-    assert!(matches!(refusal(&me, with_attempts(1)).await, KinesisError::DeadLetterStream { .. }));
+    assert!(matches!(refusal(&me, with_dead_letters()).await, KinesisError::DeadLetterStream { .. }));
     assert!((1_500..=3_010).contains(&harness.millis()), "{} ms", harness.millis());
 }
 
 // L4
 #[tokio::test(start_paused = true)]
 async fn a_throttled_check_is_skipped_unless_the_dead_letter_stream_may_have_to_be_created() {
-    for (stream, describes, creates) in [(with_attempts(1), 2, 0), (with_attempts(1).dead_letter_if_missing(1), 6, 1)] {
+    for (stream, describes, creates) in
+        [(with_dead_letters(), 2, 0), (with_dead_letters().dead_letter_if_missing(1), 6, 1)]
+    {
         let me = without_dead().instance("me");
         me.service.fail(Rule::on(ServiceOp::DescribeStreamSummary).after(1).times(3), FailureKind::Throttled);
         let _subscription = me.subscribe(stream).await;

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use tokio::time::{Duration, sleep};
 
-use super::{dead_letters, letters, seconds_of_writes, stats, with_attempts};
+use super::{dead_letters, letters, make_suspects, seconds_of_writes, stats, with_attempts, with_dead_letters};
 use crate::simulation::model::{
     kinesis::EPOCH,
     script::{Fault, Rule},
@@ -15,7 +15,6 @@ use crate::simulation::model::{
 use crate::{
     config::redelivery::DeadLetterFormat,
     dead_letters::dead_letter::DeadLetter,
-    delivery::Delivery,
     error::service::FailureKind,
     simulation::model::harness::{Harness, horizon, millis, name, next, seconds, take, within},
     wire::envelope,
@@ -27,8 +26,9 @@ async fn a_spent_record_is_written_unchanged_to_the_dead_letter_stream_and_then_
     let harness = Harness::new(&["a"]);
     let sent = [("id".to_owned(), Bytes::from("1")), ("id".to_owned(), Bytes::from("2"))];
     harness.kinesis.put_data("a", envelope::encode(&sent, Bytes::from("payload")).unwrap());
+    harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(with_attempts(3)).await;
-    next(&mut subscription).await.nack_because("too early");
+    make_suspects(&mut subscription, 1).await;
     drop(next(&mut subscription).await);
     let last = next(&mut subscription).await.map(|bytes| bytes.len());
     assert_eq!((last.attempt(), *last.payload()), (3, 7));
@@ -47,7 +47,7 @@ async fn a_spent_record_is_written_unchanged_to_the_dead_letter_stream_and_then_
     assert_eq!(str::from_utf8(&written[0].data).unwrap(), json);
     assert_eq!(letters(&harness)[0].record().arrived_at, Some(EPOCH));
     sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a0");
+    assert_eq!(harness.checkpoint("a").await, "after a1");
     let shard = stats(&subscription);
     assert_eq!((shard.redeliveries, shard.spent, shard.dead_letters, shard.in_flight), (2, 1, 1, 0));
     assert!(within(&mut subscription, seconds(200)).await.is_empty());
@@ -73,8 +73,9 @@ async fn the_configured_pauses_apply() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_letter_says_how_the_record_was_given_back() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 4);
+    harness.kinesis.put("a", 5);
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
+    make_suspects(&mut subscription, 4).await;
     next(&mut subscription).await.nack();
     drop(next(&mut subscription).await);
     let record = next(&mut subscription).await;
@@ -93,12 +94,13 @@ async fn a_dead_letter_says_how_the_record_was_given_back() {
 #[tokio::test(start_paused = true)]
 async fn with_ack_on_drop_a_drop_is_not_a_failed_attempt() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 2);
+    harness.kinesis.put("a", 3);
     let mut subscription = harness.instance("me").subscribe(with_attempts(1).ack_on_drop()).await;
+    make_suspects(&mut subscription, 2).await;
     drop(next(&mut subscription).await);
     next(&mut subscription).await.nack();
     sleep(seconds(2)).await;
-    assert_eq!((dead_letters(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1".to_owned()], "after a1"));
+    assert_eq!((dead_letters(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1".to_owned()], "after a2"));
 }
 
 // A7
@@ -106,8 +108,8 @@ async fn with_ack_on_drop_a_drop_is_not_a_failed_attempt() {
 async fn a_dead_letter_without_a_key_uses_its_sequence_number_as_key() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_keys("a", ".");
-    let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
-    next(&mut subscription).await.nack();
+    let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
+    next(&mut subscription).await.reject("malformed");
     sleep(millis(1)).await;
     assert_eq!((&*harness.kinesis.written()[0].key, letters(&harness)[0].record().partition_key()), ("a0", None));
 }
@@ -118,8 +120,10 @@ async fn a_dead_letter_can_be_the_original_record_with_headers_in_front() {
     let harness = Harness::new(&["a"]);
     let sent = [("id".to_owned(), Bytes::from("1"))];
     harness.kinesis.put_data("a", envelope::encode(&sent, Bytes::from("payload")).unwrap());
+    harness.kinesis.put("a", 1);
     let stream = with_attempts(1).dead_letter_format(DeadLetterFormat::Envelope);
     let mut subscription = harness.instance("me").subscribe(stream).await;
+    make_suspects(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
     sleep(millis(1)).await;
     let (headers, payload) = envelope::decode(harness.kinesis.written()[0].data.clone());
@@ -135,8 +139,8 @@ async fn json_that_the_stream_rejects_for_its_size_is_written_as_an_envelope() {
     harness.kinesis.put_data("a", vec![0xff; 900 << 10]);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Rejected);
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    next(&mut subscription).await.nack();
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    next(&mut subscription).await.reject("malformed");
     sleep(seconds(2)).await;
     let data = harness.kinesis.written().remove(0).data;
     assert_eq!((&data[..4], letters(&harness)[0].record().payload().len()), (&b"RSK2"[..], 900 << 10));
@@ -151,13 +155,13 @@ async fn a_dead_letter_that_dies_again_holds_the_first_one_in_any_mix_of_formats
             let harness = Harness::new(&["a"]);
             harness.kinesis.put("a", 1);
             let me = harness.instance("me");
-            let mut subscription = me.subscribe(with_attempts(1).dead_letter_format(first)).await;
-            next(&mut subscription).await.nack_because("the first reason");
+            let mut subscription = me.subscribe(with_dead_letters().dead_letter_format(first)).await;
+            next(&mut subscription).await.reject("the first reason");
             sleep(millis(1)).await;
             harness.kinesis.put_data("a", harness.kinesis.written()[0].data.clone());
             subscription.close().await;
-            let mut subscription = me.subscribe(with_attempts(1).dead_letter_format(second)).await;
-            next(&mut subscription).await.nack_because("the second reason");
+            let mut subscription = me.subscribe(with_dead_letters().dead_letter_format(second)).await;
+            next(&mut subscription).await.reject("the second reason");
             sleep(millis(1)).await;
             let outer = letters(&harness).remove(1);
             let inner = DeadLetter::try_from(outer.record()).unwrap();
@@ -175,8 +179,8 @@ async fn sixteen_dead_letters_are_written_concurrently() {
     harness.kinesis.put("a", 40);
     let me = harness.instance("me");
     me.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), Fault::Delay(seconds(1)));
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    take(&mut subscription, 40).await.into_iter().for_each(Delivery::nack);
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    take(&mut subscription, 40).await.into_iter().for_each(|record| record.reject("malformed"));
     sleep(seconds(5)).await;
     assert_eq!(seconds_of_writes(&me), [[0; 16].as_slice(), &[1; 16], &[2; 8]].concat());
     assert_eq!(harness.checkpoint("a").await, "after a39");
@@ -189,8 +193,8 @@ async fn a_lost_response_writes_a_second_dead_letter_and_loses_nothing() {
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
     me.service.script.plan(Rule::on(ServiceOp::PutRecord), Fault::LoseAnswer(FailureKind::Unreachable));
-    let mut subscription = me.subscribe(with_attempts(1)).await;
-    next(&mut subscription).await.nack();
+    let mut subscription = me.subscribe(with_dead_letters()).await;
+    next(&mut subscription).await.reject("malformed");
     sleep(Duration::from_secs(3)).await;
     assert_eq!(
         (dead_letters(&harness), harness.checkpoint("a").await.as_str()),
