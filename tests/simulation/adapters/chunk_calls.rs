@@ -250,19 +250,22 @@ async fn the_last_chunks_are_committed_although_a_combinator_has_dropped_their_s
     assert_eq!(harness.checkpoint("a").await, "after a19");
 }
 
-// A7, B15
+// B15, L12
 #[tokio::test(start_paused = true)]
-async fn a_failed_write_hides_no_error_that_carries_a_skipped_record() {
-    for is_skipped in [false, true] {
-        let (_harness, subscription) = backlog(12, horizon()).await;
-        let rows = if is_skipped {
+async fn a_failed_write_outranks_an_error_of_the_source_and_settles_no_record() {
+    for carries_record in [false, true] {
+        let (harness, subscription) = backlog(12, horizon()).await;
+        let closer = subscription.closer();
+        let rows = if carries_record {
             take_out(items(subscription), |item| index(item) == 11, |item| item.reject("malformed"))
         } else {
             items(subscription).map(fail_at(11)).boxed()
         };
         let write = |_| sleep(seconds(4)).map(|()| Err(KinesisError::invalid("write", "the disk is full")));
         let error = to_end(rows.try_chunks_timeout(10, seconds(1)).try_for_each_chunk(write)).await.unwrap_err();
-        assert!(error.to_string().contains(if is_skipped { "malformed" } else { "the disk is full" }), "{error}");
+        assert!(error.to_string().contains("the disk is full"), "{error}");
+        closer.close().await;
+        assert_eq!(harness.checkpoint("a").await, "at a0");
     }
 }
 

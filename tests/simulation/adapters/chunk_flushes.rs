@@ -6,7 +6,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture, stream
 use tokio::time::{Duration, sleep};
 
 use crate::{
-    Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, TryChunkStreamExt,
+    Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
         model::harness::{Harness, horizon, millis, name, reliable, seconds},
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
@@ -26,10 +26,6 @@ enum Consumer {
 
 const CONSUMERS: [Consumer; 5] =
     [Consumer::Loop, Consumer::Concurrent, Consumer::PlainChunks, Consumer::ForEachChunk, Consumer::ProcessChunks];
-
-fn under_both_constructors() -> impl Iterator<Item = (Consumer, KinesisStream)> {
-    CONSUMERS.into_iter().flat_map(|consumer| [(consumer, horizon()), (consumer, reliable())])
-}
 
 /// A sink that takes 100 ms for each chunk, and nacks the rows for which `refuses` holds.
 struct Table {
@@ -120,22 +116,6 @@ async fn a_shard_at_max_in_flight_keeps_up_although_its_chunk_cannot_fill() {
     }
 }
 
-// A5, B16
-#[tokio::test(start_paused = true)]
-#[ignore = "slow"]
-async fn under_new_a_shard_at_max_in_flight_keeps_up_once_the_timeout_has_made_it_fall_behind() {
-    for consumer in CONSUMERS {
-        let harness = Harness::new(&["a"]);
-        let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
-        let table = Table::new();
-        let consumed = table.consume(consumer, items(subscription), 100_000, seconds(20));
-        during(consumed, produce(&harness, &["a"], 1, seconds(240))).await;
-        // With a chunk at each timeout, half of the records would be left.
-        let behind = 2_400 - table.rows.borrow().len();
-        assert!(behind <= 120, "{consumer:?}: {behind} records behind");
-    }
-}
-
 // B16
 #[tokio::test(start_paused = true)]
 async fn a_page_that_ends_exactly_at_the_bound_flushes_the_chunk() {
@@ -151,10 +131,10 @@ async fn a_page_that_ends_exactly_at_the_bound_flushes_the_chunk() {
 
 // B16
 #[tokio::test(start_paused = true)]
-async fn a_reliable_subscription_flushes_chunks_that_it_shares_with_another_subscription() {
+async fn a_subscription_flushes_chunks_that_it_shares_with_another_subscription() {
     let (resharded, quiet) = (three_reshards(), Harness::new(&["z"]));
     let first = resharded.instance("me").subscribe(reliable()).await;
-    let second = quiet.instance("me").subscribe(horizon()).await;
+    let second = quiet.instance("me").subscribe(reliable()).await;
     let table = Table::new();
     let rows = stream::select(items(first), items(second)).boxed();
     during(table.consume(Consumer::Loop, rows, 5_000, seconds(300)), sleep(seconds(10))).await;
@@ -201,14 +181,9 @@ fn three_reshards() -> Harness {
 async fn a_job_across_reshards_does_not_wait_for_the_timeout_of_its_chunks() {
     let fails_once: fn(&Item) -> bool = |row| row.attempt() == 1 && index(row) == 7;
     for consumer in CONSUMERS {
-        let cases = [
-            (horizon(), Table::new(), 6),
-            (reliable(), Table::new(), 6),
-            (reliable(), Table::refusing(fails_once), 12),
-        ];
-        for (stream, table, most_seconds) in cases {
+        for (table, most_seconds) in [(Table::new(), 6), (Table::refusing(fails_once), 12)] {
             let harness = three_reshards();
-            let subscription = harness.instance("me").subscribe(stream.stop_at_tip()).await;
+            let subscription = harness.instance("me").subscribe(reliable().stop_at_tip()).await;
             let rows = look_up(items(subscription), 64, |_| millis(40));
             to_end(table.consume(consumer, rows, 5_000, seconds(300))).await;
             assert_eq!(table.rows.borrow().len(), 180, "{consumer:?}");
@@ -252,11 +227,11 @@ async fn children_start_although_the_last_lookup_of_their_parent_is_slow_and_ano
 // B7, B16
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_nothing_and_does_not_wait_for_the_drain() {
-    for (consumer, stream) in under_both_constructors() {
+    for consumer in CONSUMERS {
         let harness = Harness::new(&["a", "b"]);
         let table = Table::new();
         let consume = async |owner| {
-            let subscription = harness.instance(owner).subscribe(stream.clone()).await;
+            let subscription = harness.instance(owner).subscribe(reliable()).await;
             let rows = look_up(items(subscription), 64, |_| millis(40));
             table.consume(consumer, rows, 5_000, seconds(60)).await;
         };
@@ -292,9 +267,9 @@ async fn a_close_flushes_the_open_chunk_although_no_step_polls_the_subscription(
 // B16
 #[tokio::test(start_paused = true)]
 async fn chunks_wait_for_their_timeout_at_the_tip_of_a_quiet_stream() {
-    for (consumer, stream) in under_both_constructors() {
+    for consumer in CONSUMERS {
         let harness = Harness::new(&["a", "b"]);
-        let subscription = harness.instance("me").subscribe(stream).await;
+        let subscription = harness.instance("me").subscribe(reliable()).await;
         let table = Table::new();
         let trickle = async {
             for _ in 0..20 {

@@ -1,4 +1,4 @@
-//! A lookup that is retried in place (A14), and what `pause_on_outage` costs a poison record (B3).
+//! A lookup that is retried in place (A14), and what the inference of outages costs a poison record (B3).
 
 use std::{
     convert::Infallible,
@@ -22,7 +22,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// Five attempts, dead letters, and the guards against outages and runs of rejections.
+/// Five attempts, dead letters, and the guard against runs of rejections.
 fn example() -> KinesisStream {
     horizon().max_attempts(5).dead_letter("dead").stop_after_rejections(100)
 }
@@ -157,8 +157,9 @@ async fn the_attempts_of_a_lookup_do_not_count_against_the_sink() {
 async fn items_that_wait_for_a_retry_do_not_stop_the_others() {
     let (harness, lookups, mut rows) = (Harness::new(&["a"]), Lookups::default(), 0);
     harness.kinesis.put("a", 1_000);
-    let found =
-        lookups.of(items(harness.instance("me").subscribe(horizon()).await), |item, _| fails_if(index(item) < 500));
+    let items = items(harness.instance("me").subscribe(horizon()).await);
+    // Ten failures in a row would be an outage (B3).
+    let found = lookups.of(items, |item, _| fails_if(index(item).is_multiple_of(2)));
     let count = found.try_for_each(|item| {
         rows += 1;
         item.ack();

@@ -265,9 +265,9 @@ async fn a_panic_of_the_handler_reaches_the_caller_and_acknowledges_nothing() {
     assert_eq!(names(&within(&mut subscription, seconds(3)).await), ["a0", "a1"]);
 }
 
-// A7, A8
+// A7, A8, L12
 #[tokio::test(start_paused = true)]
-async fn two_rejected_records_of_a_batch_are_told_one_by_one() {
+async fn two_rejected_records_of_a_batch_both_come_again_at_the_next_start() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2);
     let me = harness.instance("me");
@@ -278,20 +278,25 @@ async fn two_rejected_records_of_a_batch_are_told_one_by_one() {
     });
     assert!(matches!(work.await, Err(KinesisError::AttemptsSpent { .. })));
     sleep(seconds(1)).await;
-    assert_eq!(names(&within(&mut me.subscribe(horizon()).await, seconds(3)).await), ["a1"]);
+    assert_eq!(names(&within(&mut me.subscribe(horizon()).await, seconds(3)).await), ["a0", "a1"]);
 }
 
-// A7, A8
+// A7, A8, B3
 #[tokio::test(start_paused = true)]
 async fn a_poison_record_at_the_tip_has_all_its_attempts_before_the_stream_ends() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let stream = horizon().max_attempts(3).dead_letter("dead").stop_at_tip();
-    let batches = harness.instance("me").subscribe(stream).await.batches(10).unwrap().max_wait(seconds(600));
-    batches.process(1, async |_| Err::<(), _>("poison")).await.unwrap();
-    sleep(seconds(2)).await;
-    assert_eq!((dead(&harness), harness.checkpoint("a").await), (vec!["a0#3: poison".into()], "after a0".into()));
-    assert!(harness.millis() < 30_000, "{}", harness.millis());
+    // Without a good record that shows that the handler works, the last attempt is repeated for two minutes.
+    for (records, time) in [(2, 0..30_000), (1, 120_000..130_000)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", records);
+        let stream = horizon().max_attempts(3).dead_letter("dead").stop_at_tip();
+        let batches = harness.instance("me").subscribe(stream).await.batches(10).unwrap().max_wait(seconds(600));
+        let write = async |batch: Arc<Batch>| if name(&batch.deliveries()[0]) == "a0" { Err("poison") } else { Ok(()) };
+        batches.process(1, write).await.unwrap();
+        sleep(seconds(2)).await;
+        assert_eq!(dead(&harness), ["a0#3: poison"]);
+        assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1));
+        assert!(time.contains(&harness.millis()), "{}", harness.millis());
+    }
 }
 
 // A8, A3

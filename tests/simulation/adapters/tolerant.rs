@@ -1,4 +1,4 @@
-//! Subscriptions that hide the errors the library handles (X2).
+//! `tolerant_with` passes the errors that the library handles to a function (X2).
 
 use futures::{StreamExt, TryStreamExt, stream::FusedStream};
 

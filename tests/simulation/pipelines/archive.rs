@@ -17,7 +17,7 @@ use crate::{
     payload,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
             script::Rule,
             scripted_service::ServiceOp,
         },
@@ -53,7 +53,12 @@ async fn mix_two_streams(resumes_both: bool) {
     let own = one.instance("next").subscribe(archive.resume(horizon().stop_at_tip())).await;
     to_end(archive.write(with_stream(own), files(60))).await.unwrap();
     let foreign = with_stream(other.instance("next").subscribe(second()).await);
-    let rest: Vec<_> = to_end(foreign.map_ok(|item| item.payload().clone()).take(100).try_collect()).await.unwrap();
+    let read = |item: Item| {
+        let name = item.payload().clone();
+        item.ack();
+        name
+    };
+    let rest: Vec<_> = to_end(foreign.map_ok(read).try_collect()).await.unwrap();
     let tally = tally(&[bucket.rows().await, rest].concat(), &[range("s:a", 0..100), range("t:a", 0..100)].concat());
     assert!(matches!(mixed, Ok(Err(KinesisError::Invalid { .. }))), "{mixed:?}, {tally:?}");
     assert_eq!(tally, EACH_ONCE);
@@ -173,7 +178,7 @@ async fn no_commit_passes_a_rejected_record_before_its_dead_letter_is_written() 
     first.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled);
     for instance in [first, second] {
         let archive = bucket.archive();
-        let items = items(instance.subscribe(archive.resume(horizon().dead_letter("dead"))).await);
+        let items = items(instance.subscribe(archive.resume(reliable().dead_letter("dead"))).await);
         let items = take_out(items, |item| index(item) == 5, |item: Item| item.reject("malformed"));
         kill_after(30, &instance, archive.write(items, files(1))).await;
     }

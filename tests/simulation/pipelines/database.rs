@@ -11,7 +11,7 @@ use crate::{
     database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
             script::Rule,
             scripted_service::ServiceOp,
         },
@@ -67,7 +67,7 @@ async fn a_bad_row_outlasts_a_deploy_while_the_dead_letters_are_down() {
     let insert = |row: &Item| if index(row) == 5 { Err(FaultKind::BadRow.with_reason("too long")) } else { Ok(()) };
     let old = harness.instance("old");
     old.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
-    let records = old.subscribe(table.resumes(horizon().dead_letter("dead"))).await.close_on(sleep(seconds(10)));
+    let records = old.subscribe(table.resumes(reliable().dead_letter("dead"))).await.close_on(sleep(seconds(10)));
     let closer = records.closer();
     to_end(table.write(items(records), insert)).await.unwrap();
     assert!(!closer.close().await.is_clean());

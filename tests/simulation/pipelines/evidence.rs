@@ -194,7 +194,7 @@ async fn an_outage_ends_although_its_step_was_replaced_by_a_new_one() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_no_gap() {
-    let (harness, logs, rows) = (Harness::new(&["a"]), CapturedLogs::new(), Mutex::new(Vec::new()));
+    let (harness, rows) = (Harness::new(&["a"]), Mutex::new(Vec::new()));
     let handled = harness.instance("me").subscribe(limited()).await.handle(32, async |record| {
         if (5_000..65_000).contains(&harness.millis()) {
             pending::<()>().await;
@@ -211,8 +211,6 @@ async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_n
     };
     during(handled.timeout(seconds(2)).in_key_order(), traffic).await;
     assert_eq!((dead(&harness).len(), tally(&lock(&rows), &range("a", 0..600))), (0, EACH_ONCE));
-    assert_eq!(logs.with("spend their attempts"), [""; 0]);
-    sleep(seconds(5)).await;
 }
 
 // B3, A14

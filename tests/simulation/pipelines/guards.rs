@@ -12,7 +12,7 @@ use super::steps::{
 use crate::{
     AckSet, Acker, Batch, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
         positions::exactly_once::sink::Sink,
     },
 };
@@ -236,7 +236,7 @@ async fn a_record_that_fails_alone_is_not_skipped_for_the_position_of_its_batch(
 #[tokio::test(start_paused = true)]
 async fn a_batch_of_parts_keeps_its_position_if_the_lease_is_lost_during_its_transaction() {
     let (harness, sink) = stream_of(3);
-    let subscription = harness.instance("me").subscribe(sink.resumes(horizon())).await;
+    let subscription = harness.instance("me").subscribe(sink.resumes(reliable())).await;
     let slow_write = async |batch: Arc<Batch<String>>| {
         if batch.deliveries()[0].epoch() == 1 {
             harness.steal("a", "other").await;

@@ -1,15 +1,20 @@
 //! Deploys in which `remember_acks` must do no harm, although the records that it leaves fail again (A17).
 
-use std::{cell::RefCell, collections::BTreeMap, future::ready, panic::resume_unwind};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+    panic::resume_unwind,
+};
 
 use tokio::time::{sleep, timeout};
 
-use super::steps::to_end;
+use super::steps::{run_for, to_end};
 use crate::{
     Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     error::service::FailureKind,
     simulation::model::{
-        harness::{Harness, horizon, millis, name, next, seconds},
+        harness::{Harness, horizon, millis, name, next, reliable, seconds},
         script::Rule,
         scripted_service::ServiceOp,
     },
@@ -75,7 +80,7 @@ async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list
 async fn an_outage_on_a_quiet_stream_makes_no_leftover_a_dead_letter() {
     let harness = deployed(80, |index| index % 10 == 0).await;
     let write = async |_: &Delivery| if harness.millis() < 200_000 { Err("down") } else { Ok(()) };
-    to_end(harness.instance("new").subscribe(as_in_the_readme().stop_at_tip()).await.handle(32, write)).await.unwrap();
+    run_for(300, harness.instance("new").subscribe(as_in_the_readme()).await.handle(32, write)).await;
     assert_eq!((harness.kinesis.written().len(), &*harness.checkpoint("a").await), (0, "after a79"));
 }
 
@@ -114,15 +119,21 @@ async fn the_time_of_passing_over_does_not_discard_the_list() {
 
 // A17
 #[tokio::test(start_paused = true)]
-async fn a_leftover_that_hangs_keeps_the_list_if_it_can_never_be_given_up() {
-    let harness = deployed(10, |index| index == 0).await;
-    let write = async |delivery: &Delivery| {
-        assert_eq!(index(delivery), 0);
-        harness.until(100_000).await;
-        anyhow::Ok(())
-    };
-    let records = harness.instance("new").subscribe(horizon().remember_acks().stop_at_tip()).await;
-    to_end(records.handle(32, write).timeout(seconds(5))).await.unwrap();
+async fn a_leftover_that_hangs_keeps_the_list_only_for_ten_seconds() {
+    for (hangs_until, expected) in [(8_000, 0..1), (100_000, 0..10)] {
+        let harness = deployed(10, |index| index == 0).await;
+        let written = RefCell::new(BTreeSet::new());
+        let write = async |delivery: &Delivery| {
+            if index(delivery) == 0 {
+                harness.until(hangs_until).await;
+            }
+            written.borrow_mut().insert(index(delivery));
+            anyhow::Ok(())
+        };
+        let records = harness.instance("new").subscribe(horizon().remember_acks().stop_at_tip()).await;
+        to_end(records.handle(32, write).timeout(seconds(5))).await.unwrap();
+        assert_eq!(written.take(), expected.collect());
+    }
 }
 
 // A17, A7
@@ -133,7 +144,7 @@ async fn no_key_ends_with_an_older_value_after_its_dead_letter_was_denied() {
         harness.kinesis.put_keys("a", "xyzxyz");
         let values = RefCell::new(BTreeMap::new());
         for owner in ["old", "new"] {
-            let stream = horizon().dead_letter_with(|_| ready(Err::<(), _>("denied"))).remember_acks();
+            let stream = reliable().dead_letter_with(|_| ready(Err::<(), _>("denied"))).remember_acks();
             let write = async |delivery: &Delivery| {
                 anyhow::ensure!(owner == "new" || index(delivery) != 1, HandlerError::reject("a bug"));
                 values.borrow_mut().insert(delivery.partition_key().unwrap().to_owned(), index(delivery));

@@ -79,7 +79,8 @@ enum Program {
     /// A job and a service exit at their first error, with no time to close.
     Job,
     Service,
-    Tolerant,
+    /// A service that goes on after a loss.
+    Persistent,
 }
 
 /// Runs one process for at most a minute. Returns its records and its number of losses.
@@ -103,7 +104,7 @@ async fn run(harness: &Harness, stream: KinesisStream, program: Program) -> (Vec
                     assert!(records.is_empty(), "a program may clear its state at this error");
                 }
                 losses += 1;
-                if program != Program::Tolerant {
+                if program != Program::Persistent {
                     instance.die(subscription);
                     break;
                 }
@@ -137,7 +138,7 @@ async fn stopped(has_crashed: bool) -> Harness {
 async fn a_lost_shard_or_checkpoint_fails_one_start_and_a_job_gets_it_last() {
     let mut wrong = Vec::new();
     for loss in [Loss::Expiry, Loss::Split, Loss::TwoSplits] {
-        for program in [Program::Job, Program::Service, Program::Tolerant] {
+        for program in [Program::Job, Program::Service, Program::Persistent] {
             for has_crashed in [false, true] {
                 let harness = stopped(has_crashed).await;
                 let kept = loss.happen(&harness);
@@ -162,12 +163,12 @@ async fn a_lost_shard_or_checkpoint_fails_one_start_and_a_job_gets_it_last() {
 async fn a_recreation_precedes_the_records_and_is_reported_until_the_old_rows_are_replaced() {
     let mut wrong = Vec::new();
     for loss in [Loss::Recreation, Loss::RecreationAndSplit, Loss::RecreationWithOtherShards] {
-        for program in [Program::Job, Program::Service, Program::Tolerant] {
+        for program in [Program::Job, Program::Service, Program::Persistent] {
             for has_crashed in [false, true] {
                 let harness = stopped(has_crashed).await;
                 let kept = loss.happen(&harness);
                 let mut runs = Vec::new();
-                for program in [program, program, Program::Tolerant, program] {
+                for program in [program, program, Program::Persistent, program] {
                     runs.push(run(&harness, latest(), program).await);
                 }
                 let (records, losses): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
@@ -201,14 +202,8 @@ async fn an_exactly_once_sink_gets_one_loss_and_all_that_is_kept() {
                 let mut losses = Vec::new();
                 for start in 0..3 {
                     let stream = if is_job { horizon().stop_at_tip() } else { horizon() };
-                    let intolerant = |records: Subscription| {
-                        let named = records.close_on(sleep(seconds(60))).map_ok(|delivery| {
-                            let name = name(&delivery).to_owned();
-                            delivery.map(|_| name)
-                        });
-                        named.boxed()
-                    };
-                    let result = to_end(target.run(&harness, stream, intolerant)).await;
+                    let for_a_minute = |records: Subscription| items(records.close_on(sleep(seconds(60))));
+                    let result = to_end(target.run(&harness, stream, for_a_minute)).await;
                     losses.push(result.err().map(|error| error.class()));
                     if (is_job || start > 0) && target.tally(&expected).await != tally(&[], &[]) {
                         wrong.push(format!("{loss:?}, sink {kind}, job: {is_job}: the rows after start {start}"));
@@ -236,7 +231,7 @@ async fn a_parent_that_kinesis_has_not_denied_is_read_once_it_is_listed_again() 
         let items: Vec<_> = instance.subscribe(latest()).await.close_on(sleep(seconds(30))).collect().await;
         assert!(items.iter().any(|item| matches!(item, Err(KinesisError::ShardGone { .. }))));
         harness.kinesis.show("a");
-        assert_eq!(run(&harness, latest(), Program::Tolerant).await, (range("a", 5..7), 0));
+        assert_eq!(run(&harness, latest(), Program::Persistent).await, (range("a", 5..7), 0));
     }
 }
 
@@ -245,8 +240,8 @@ async fn a_parent_that_kinesis_has_not_denied_is_read_once_it_is_listed_again() 
 async fn the_row_of_a_gone_shard_stays_until_all_that_may_descend_from_it_have_begun() {
     let harness = stopped(false).await;
     let kept = Loss::TwoSplits.happen(&harness);
-    let (first, _) = run(&harness, latest().max_leases(1), Program::Tolerant).await;
-    let (second, losses) = run(&harness, latest(), Program::Tolerant).await;
+    let (first, _) = run(&harness, latest().max_leases(1), Program::Persistent).await;
+    let (second, losses) = run(&harness, latest(), Program::Persistent).await;
     assert_eq!(([first, second].concat(), losses), (kept, 0));
     assert!(harness.row("a").await.is_none());
 }

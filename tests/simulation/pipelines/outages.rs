@@ -51,7 +51,6 @@ struct Plan {
     caller: Caller,
     slots: usize,
     max_attempts: u32,
-    pauses_on_outage: bool,
     /// The longest call that succeeds, in milliseconds.
     slowest: u64,
     /// The number of the call at which the outage begins, and its milliseconds.
@@ -78,7 +77,6 @@ impl Plan {
             caller,
             slots: *rng.pick(&[8, 32, 200]),
             max_attempts: *rng.pick(&[1, 5]),
-            pauses_on_outage: in_outage == Failure::Error || rng.one_in(2),
             slowest: *rng.pick(&[5, 100, 600]),
             outage: (1 + rng.below(if caller == Process { 30 } else { 200 }), rng.below(150_000)),
             in_outage,
@@ -189,7 +187,6 @@ async fn play(mut rng: Rng) {
         written: Mutex::default(),
     };
     let stream = horizon().max_attempts(plan.max_attempts).dead_letter("dead");
-    let stream = if plan.pauses_on_outage { stream } else { stream };
     let items = items(harness.instance("me").subscribe(stream).await);
     let due = during(downstream.pipeline(items), traffic(&harness, &mut rng)).await;
     let bad = plan.bad.keys().cloned().collect::<BTreeSet<_>>();

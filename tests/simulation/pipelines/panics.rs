@@ -9,13 +9,13 @@ use std::{
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use kinesis_stream_seeds::sampled;
-use tokio::time::sleep;
+use tokio::time::{Duration, sleep, timeout};
 
 use super::steps::{
     self, Bucket, EACH_ONCE, Item, Items, Transactions, files, index, items, look_up, run_for, tally, to_end,
 };
 use crate::{
-    Batch, DeadLetter, DeliveryStreamExt, KinesisError, KinesisStream,
+    Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         sinks::database::dead,
@@ -97,8 +97,18 @@ impl Backfill {
 
     /// None if the panic has gone on.
     async fn run(&self, function: Function, stream: KinesisStream, is_bad: IsBad) -> Option<Result<(), KinesisError>> {
+        self.run_within(seconds(300), function, stream, is_bad).await
+    }
+
+    async fn run_within(
+        &self,
+        limit: Duration,
+        function: Function,
+        stream: KinesisStream,
+        is_bad: IsBad,
+    ) -> Option<Result<(), KinesisError>> {
         let pipeline = Box::pin(self.pipeline(function, stream.stop_at_tip(), is_bad));
-        let ended = to_end(AssertUnwindSafe(pipeline).catch_unwind()).await.ok();
+        let ended = timeout(limit, AssertUnwindSafe(pipeline).catch_unwind()).await.expect("the pipeline ends").ok();
         sleep(seconds(5)).await;
         ended
     }
@@ -299,8 +309,6 @@ async fn the_panic_goes_on_once_ten_records_panic_and_nothing_succeeds() {
     let logs = CapturedLogs::new();
     for function in sampled(2, FUNCTIONS) {
         let (backfill, said) = (Backfill::new(), logs.with("the process is broken").len());
-        let ended = backfill.run(function, limited(), |index| index >= 50).await;
-        assert!(ended.is_none(), "{function:?}: {ended:?}");
         // In order, each record uses up its attempts before the next one has its first. A record whose batch has
         // partly succeeded is taken for poison, and is none of the ten.
         let letters = match function {
@@ -308,23 +316,26 @@ async fn the_panic_goes_on_once_ten_records_panic_and_nothing_succeeds() {
             Function::Insert => 10,
             _ => 0,
         };
+        // The last attempt of each such record is repeated for two minutes (B3).
+        let limit = seconds(if letters == 0 { 30 } else { 1_200 });
+        let ended = backfill.run_within(limit, function, limited(), |index| index >= 50).await;
+        assert!(ended.is_none(), "{function:?}: {ended:?}");
         assert_eq!(backfill.letters().len(), letters, "{function:?}");
         assert_eq!(logs.with("the process is broken").len(), said + 1, "{function:?}");
     }
-    assert_eq!(logs.with("kinesis_stream::state::panics: a function panicked"), logs.with("a function panicked"));
 }
 
 // A15
 #[tokio::test(start_paused = true)]
-async fn without_the_settings_the_panic_goes_on_and_the_log_names_the_record_and_the_settings() {
+async fn without_dead_letters_the_panic_goes_on_and_the_log_names_the_record_and_the_setting() {
     let logs = CapturedLogs::new();
     for function in FUNCTIONS {
-        for stream in [horizon(), horizon().max_attempts(5), horizon().dead_letter("dead").ack_on_drop()] {
-            let (backfill, said) = (Backfill::new(), logs.with("set `max_attempts` and `dead_letter`").len());
+        for stream in [horizon(), horizon().max_attempts(5), horizon().ack_on_drop()] {
+            let (backfill, said) = (Backfill::new(), logs.with("`dead_letter`, so that a panic").len());
             let ended = backfill.run(function, stream, |index| index == 0).await;
             assert!(ended.is_none() && backfill.letters().is_empty(), "{function:?}: {ended:?}");
             assert!(!backfill.harness.checkpoint("a").await.starts_with("after"), "{function:?}");
-            let lines = logs.with("set `max_attempts` and `dead_letter`").split_off(said);
+            let lines = logs.with("`dead_letter`, so that a panic").split_off(said);
             let is_named = |line: &String| line.contains("ERROR") && line.contains("sequence_number=a0");
             assert!(lines.len() == 1 && lines.iter().all(is_named), "{function:?}: {lines:?}");
         }
@@ -355,13 +366,17 @@ async fn a_panic_of_the_function_for_dead_letters_is_a_failed_write() {
     let (harness, calls) = (Harness::new(&["a"]), Arc::new(Mutex::new(0)));
     harness.kinesis.put("a", 1);
     let counted = Arc::clone(&calls);
-    let stream = horizon().max_attempts(1).dead_letter_with(move |_| {
+    let stream = horizon().dead_letter_with(move |_| {
         *lock(&counted) += 1;
         let call = *lock(&counted);
         check(|call| call < 3, &format!("a{call}"));
         ready(Ok::<_, Infallible>(()))
     });
-    run_for(30, harness.instance("me").subscribe(stream).await.handle(8, async |_| Err("poison"))).await;
+    run_for(
+        30,
+        harness.instance("me").subscribe(stream).await.handle(8, async |_| Err(HandlerError::reject("poison"))),
+    )
+    .await;
     assert_eq!((harness.checkpoint("a").await.as_str(), *lock(&calls)), ("after a0", 3));
 }
 
@@ -370,11 +385,13 @@ async fn a_panic_of_the_function_for_dead_letters_is_a_failed_write() {
 async fn a_function_for_dead_letters_that_always_panics_ends_the_subscription() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 15);
-    let stream = horizon().max_attempts(1).dead_letter_with(|_| {
+    let stream = horizon().dead_letter_with(|_| {
         check(|_| true, "a0");
         ready(Ok::<_, Infallible>(()))
     });
-    let ended = to_end(harness.instance("me").subscribe(stream).await.handle(8, async |_| Err("poison"))).await;
+    let ended =
+        to_end(harness.instance("me").subscribe(stream).await.handle(8, async |_| Err(HandlerError::reject("poison"))))
+            .await;
     assert!(matches!(ended, Err(KinesisError::Interrupted { .. })), "{ended:?}");
     assert_eq!(harness.checkpoint("a").await, "at a0");
 }

@@ -15,7 +15,7 @@ use crate::{
     KinesisError, Subscription,
     error::chain::ErrorChain,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, range, seconds},
+        model::harness::{CapturedLogs, Harness, range, reliable, seconds},
         sinks::database::produce,
     },
 };
@@ -24,7 +24,7 @@ use crate::{
 async fn process(harness: &Harness, target: &Target, (from, to): (u64, u64)) -> Result<(), KinesisError> {
     sleep(seconds(from)).await;
     let steps = |subscription: Subscription| items(subscription.close_on(sleep(seconds(to - from))));
-    Box::pin(target.run(&forgetting(harness), horizon(), steps)).await
+    Box::pin(target.run(&forgetting(harness), reliable(), steps)).await
 }
 
 // Z2
@@ -64,7 +64,8 @@ async fn a_rival_that_stays_is_reported_also_on_a_quiet_stream() {
                 (ended, ..) = select_all(programs) => ended,
                 () = produce(&harness, "a", usize::MAX, seconds(gap)) => Ok(()),
             };
-            assert!(ended.is_err_and(|error| ErrorChain(&error).to_string().contains("`consumer`")), "{gap} s, {kind}");
+            let names_setting = |error: &KinesisError| ErrorChain(error).to_string().contains("`consumer`");
+            assert!(ended.as_ref().is_err_and(names_setting), "{gap} s, {kind}: {ended:?}");
         }
     }
 }

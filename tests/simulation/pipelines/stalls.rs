@@ -17,7 +17,7 @@ use crate::{
     database::recovery::FaultKind,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, next, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, next, range, reliable, seconds},
             script::{self, Rule},
             scripted_service::ServiceOp,
         },
@@ -69,7 +69,7 @@ fn assert_one_line(logs: &CapturedLogs, message: &str, words: &[&str]) {
 #[tokio::test(start_paused = true)]
 async fn an_error_of_the_insert_is_logged_at_once_and_stalls_the_health() {
     let (harness, logs, table) = (Harness::new(&["a"]), CapturedLogs::new(), Transactions::default());
-    let (items, stats) = subscribe(&harness, &["a"], 300, table.resumes(horizon().dead_letter("dead"))).await;
+    let (items, stats) = subscribe(&harness, &["a"], 300, table.resumes(horizon())).await;
     let insert =
         |row: &Item| if index(row) == 5 { Err(FaultKind::Unknown.with_reason("not a number")) } else { Ok(()) };
     let script = async {
@@ -117,7 +117,7 @@ async fn the_stall_names_the_dead_letter_stream_and_ends_when_that_is_back() {
     let instance = harness.instance("me");
     harness.kinesis.put("a", 100);
     instance.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
-    let subscription = instance.subscribe(table.resumes(horizon().dead_letter("orders-dead"))).await;
+    let subscription = instance.subscribe(table.resumes(reliable().dead_letter("orders-dead"))).await;
     let stats = subscription.stats_handle();
     let insert = |row: &Item| if index(row) == 5 { Err(FaultKind::BadRow.with_reason("too long")) } else { Ok(()) };
     let script = async {
@@ -304,12 +304,14 @@ async fn a_reason_has_the_causes_of_its_error_in_the_log_and_in_the_dead_letter(
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         let (items, _) = subscribe(&harness, &["a"], 1, horizon().max_attempts(1).dead_letter("dead")).await;
         let error = || anyhow::anyhow!("connection refused").context("cannot notify");
+        // No call succeeds, so the only attempt is repeated for two minutes (B3).
         if way == "batch" {
-            run_for(5, items.batches(1).unwrap().map_ok(|batch| batch.nack_because(error())).try_collect::<()>()).await;
+            run_for(125, items.batches(1).unwrap().map_ok(|batch| batch.nack_because(error())).try_collect::<()>())
+                .await;
         } else if way == "handler" {
-            run_for(5, items.batches(1).unwrap().process(1, |_| ready(Err::<(), _>(error())))).await;
+            run_for(125, items.batches(1).unwrap().process(1, |_| ready(Err::<(), _>(error())))).await;
         } else {
-            run_for(5, items.map_ok(|item| item.nack_because(error())).try_collect::<()>()).await;
+            run_for(125, items.map_ok(|item| item.nack_because(error())).try_collect::<()>()).await;
         }
         let put = harness.kinesis.written().remove(0);
         assert_eq!(crate::DeadLetter::parse(&put.key, put.data).unwrap().reason(), "cannot notify: connection refused");

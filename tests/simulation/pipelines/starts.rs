@@ -16,7 +16,7 @@ use crate::{
     error::chain::ErrorChain,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
             script::{Fault, Rule},
         },
         positions::exactly_once::sink::Sink,
@@ -32,6 +32,11 @@ async fn with_history(shards: &[&str]) -> Harness {
     }
     sleep(seconds(60)).await;
     harness
+}
+
+/// Like [`latest`], but a loss does not end the pipeline.
+fn hiding_losses() -> KinesisStream {
+    reliable().initial_position(KinesisPosition::latest())
 }
 
 // Z1
@@ -65,7 +70,7 @@ async fn the_child_of_a_shard_that_has_expired_begins_at_its_oldest_record() {
         kinesis.put("b", 50);
         kinesis.forget("a");
         sleep(seconds(60)).await;
-        target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap();
+        target.serve(&forgetting(&harness), hiding_losses(), || (), plain).await.unwrap();
         assert_eq!(target.tally(&[range("a", 5..15), range("b", 0..50)]).await, EACH_ONCE, "{kind}");
         // Only the sinks of the library know that they lack its end.
         assert_eq!(logs.with("a shard is gone").is_empty(), kind > 1, "{kind}");
@@ -268,7 +273,7 @@ async fn a_start_that_ends_at_an_aggregated_record_skips_nothing() {
             harness.kinesis.put_aggregate("a", 1);
             harness.kinesis.put("a", 4);
         };
-        let failed = target.serve(&harness, latest(), arrive, plain).await;
+        let failed = target.serve(&harness, latest().refuse_aggregates(), arrive, plain).await;
         assert!(matches!(failed, Err(KinesisError::AggregatedRecord { .. })), "{kind}: {failed:?}");
         target.serve(&harness, latest(), || (), plain).await.unwrap();
         assert_eq!(target.tally(&[range("a", 5..10)]).await, EACH_ONCE, "{kind}");
@@ -277,7 +282,7 @@ async fn a_start_that_ends_at_an_aggregated_record_skips_nothing() {
 
 // Z7
 #[tokio::test(start_paused = true)]
-async fn a_program_that_takes_the_errors_out_goes_on_whether_or_not_it_keeps_them() {
+async fn a_job_that_takes_the_errors_out_skips_nothing_whether_or_not_it_keeps_them() {
     for keeps_errors in [false, true] {
         for (kind, target) in Target::all().into_iter().enumerate() {
             let (harness, mut kept) = (Harness::new(&["a"]), Vec::new());
@@ -294,9 +299,16 @@ async fn a_program_that_takes_the_errors_out_goes_on_whether_or_not_it_keeps_the
                     take_out(items(subscription), |item| index(item) >= 90, |item| item.reject("malformed"));
                 rejecting.filter_map(take_errors_out).boxed()
             };
-            to_end(target.run(&harness, horizon().stop_at_tip(), steps)).await.unwrap();
+            let ended = to_end(target.run(&harness, horizon().stop_at_tip(), steps)).await;
+            // Only the sinks of the library say that the job is incomplete (B6).
+            assert!(
+                matches!((kind, &ended), (..2, Err(KinesisError::Incomplete { .. })) | (2.., Ok(()))),
+                "{kind}: {ended:?}"
+            );
             assert_eq!(target.tally(&[range("a", 0..90)]).await, EACH_ONCE, "{kind}");
-            assert_eq!(harness.checkpoint("a").await, "after a99", "{kind}");
+            assert_eq!(harness.checkpoint("a").await, "after a89", "{kind}");
+            to_end(target.run(&harness, horizon().stop_at_tip(), items)).await.unwrap();
+            assert_eq!(target.tally(&[range("a", 0..100)]).await, EACH_ONCE, "{kind}");
         }
     }
 }
@@ -628,15 +640,18 @@ async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one()
         for (kind, target) in Target::of_the_library().into_iter().enumerate() {
             let harness = Harness::new(&["a", "b", "c"]);
             let kinesis = &harness.kinesis;
-            target.serve(&forgetting(&harness), latest(), || kinesis.put("b", old_records), plain).await.unwrap();
+            target
+                .serve(&forgetting(&harness), hiding_losses(), || kinesis.put("b", old_records), plain)
+                .await
+                .unwrap();
             kinesis.recreate(&["a"]);
-            target.serve(&forgetting(&harness), latest(), || kinesis.put("a", 10), plain).await.unwrap();
+            target.serve(&forgetting(&harness), hiding_losses(), || kinesis.put("a", 10), plain).await.unwrap();
             kinesis.put("a", 10);
             kinesis.split("a", ["b", "c"]);
             kinesis.put("b", 5);
             sleep(seconds(60)).await;
             for _ in 0..2 {
-                target.serve(&forgetting(&harness), latest(), || (), plain).await.unwrap();
+                target.serve(&forgetting(&harness), hiding_losses(), || (), plain).await.unwrap();
             }
             let expected = [range("b", 0..old_records), range("a'", 0..20), range("b'", 0..5)];
             assert_eq!(target.tally(&expected).await, EACH_ONCE, "{kind}, {old_records}");

@@ -1,4 +1,4 @@
-//! A `DatabaseSink` with `pause_on_outage` tells poison records from an outage by trials (B3, Z6).
+//! A `DatabaseSink` tells poison records from an outage by trials (B3, Z6).
 
 use std::{collections::BTreeSet, panic::resume_unwind, sync::Mutex};
 

@@ -15,7 +15,7 @@ use crate::{
     AckSet, Delivery, DeliveryStreamExt, KinesisError, StatsHandle,
     simulation::{
         adapters::shapes::modes,
-        model::harness::{Harness, horizon, millis, seconds, within},
+        model::harness::{Harness, horizon, millis, reliable, seconds, within},
         sinks::database::during,
     },
     util::mutex::lock,
@@ -66,7 +66,7 @@ pub(in crate::simulation) async fn count_by_minute<T>(
 
 /// An instance that notes each window that goes out, behind a step of this many seconds.
 async fn count(harness: &Harness, owner: &str, step: u64, windows: &Mutex<Vec<(u64, usize)>>) {
-    let subscription = harness.instance(owner).subscribe(horizon()).await;
+    let subscription = harness.instance(owner).subscribe(reliable()).await;
     let stats = subscription.stats_handle();
     let clicks = look_up(items(subscription), 64, move |_| seconds(step));
     count_by_minute(clicks, stats, async |at, count| lock(windows).push((at, count))).await.unwrap();

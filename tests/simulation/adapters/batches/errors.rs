@@ -12,7 +12,7 @@ use crate::simulation::model::{
 use crate::{
     adapters::delivery_stream_ext::DeliveryStreamExt,
     error::{ErrorClass, KinesisError, service::FailureKind},
-    simulation::model::harness::{Harness, error, horizon, latest, millis, names, range, seconds, within},
+    simulation::model::harness::{Harness, error, horizon, latest, millis, names, range, reliable, seconds, within},
     types::commit::Commit,
 };
 
@@ -33,12 +33,12 @@ async fn an_error_is_yielded_at_once_and_the_open_batch_keeps_filling() {
 
 // X2
 #[tokio::test(start_paused = true)]
-async fn tolerant_batches_skip_transient_errors() {
+async fn batches_go_on_through_a_transient_error() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(1), FailureKind::Other);
     harness.kinesis.put("a", 5);
-    let mut batches = me.subscribe(horizon().read_limit(2)).await.batches(3).unwrap();
+    let mut batches = me.subscribe(reliable().read_limit(2)).await.batches(3).unwrap();
     assert_eq!(timed(&harness, &mut batches).await, (range("a", 0..2), 50));
     assert_eq!(timed(&harness, &mut batches).await, (range("a", 2..5), 1_001));
 }

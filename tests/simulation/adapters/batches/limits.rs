@@ -31,12 +31,7 @@ async fn a_batch_size_outside_the_limits_fails_with_both_values_and_ends_the_sub
         let harness = Harness::new(&["a"]);
         let me = harness.instance("me");
         let subscribe = async || me.subscribe(latest().max_in_flight(max_in_flight)).await;
-        let refused = [
-            subscribe().await.batches(size).map(drop),
-            subscribe().await.batches_by_shard(size).map(drop),
-            subscribe().await.batches(size).map(drop),
-            subscribe().await.batches_by_shard(size).map(drop),
-        ];
+        let refused = [subscribe().await.batches(size).map(drop), subscribe().await.batches_by_shard(size).map(drop)];
         for refused in refused {
             assert_eq!(refused.unwrap_err().to_string(), refusal);
         }

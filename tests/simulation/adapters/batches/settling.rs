@@ -12,7 +12,7 @@ use crate::{
     adapters::batches::batch::Batch,
     delivery::Delivery,
     error::KinesisError,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
     types::commit::Commit,
 };
 
@@ -90,7 +90,7 @@ async fn a_commit_fails_if_the_store_fails_and_the_batch_stays_settled() {
     harness.kinesis.put("a", 3);
     let me = harness.instance("me");
     me.table.fail(Rule::on(TableOp::Checkpoint).after(1).times(5));
-    let mut batches = me.subscribe(horizon()).await.batches(3).unwrap();
+    let mut batches = me.subscribe(reliable()).await.batches(3).unwrap();
     let failed = next(&mut batches).await.commit().await;
     assert!(matches!(failed, Err(KinesisError::Store { .. })), "{failed:?}");
     sleep(seconds(5)).await;
@@ -215,7 +215,7 @@ async fn a_batch_is_superseded_once_its_lease_is_lost() {
     harness.kinesis.put("a", 2);
     harness.kinesis.put("b", 2);
     let me = harness.instance("me");
-    let mut batches = me.subscribe(horizon()).await.batches(4).unwrap();
+    let mut batches = me.subscribe(reliable()).await.batches(4).unwrap();
     let batch = next(&mut batches).await;
     harness.steal("a", "thief").await;
     assert!(timeout(seconds(4), batches.next()).await.is_err());

@@ -22,7 +22,9 @@ use crate::{
     adapters::delivery_stream_ext::DeliveryStreamExt,
     delivery::Delivery,
     error::service::FailureKind,
-    simulation::model::harness::{Harness, beside_another, horizon, millis, name, names, seconds, take, within},
+    simulation::model::harness::{
+        Harness, beside_another, horizon, millis, name, names, reliable, seconds, take, within,
+    },
     types::commit::Commit,
     util::mutex::lock,
 };
@@ -46,7 +48,7 @@ async fn waiting_records_of_a_lost_lease_do_not_run_and_are_delivered_under_the_
         assert_eq!(delivery.commit().await?, expected, "{what}");
         Ok(what)
     };
-    let mut work = on(&harness).await.buffer_by_key(10, work);
+    let mut work = harness.instance("me").subscribe(reliable()).await.buffer_by_key(10, work);
     assert_eq!(results(&mut work, seconds(2)).await, ["a0 of epoch 1 fails"]);
     // The record is redelivered after two seconds and again after four. The lease is lost in between.
     assert_eq!(results(&mut work, millis(600)).await, ["a0 of epoch 1 fails"; 0]);
@@ -73,7 +75,7 @@ async fn a_lost_lease_unblocks_its_keys_at_once() {
         }
         _ => second(delivery, &harness, &history).await,
     };
-    let mut work = on(&harness).await.buffer_by_key(10, work);
+    let mut work = harness.instance("me").subscribe(reliable()).await.buffer_by_key(10, work);
     // After six attempts, at 31 s, the next attempt is due at 63 s.
     assert_eq!(results(&mut work, seconds(32)).await.len(), 6);
     harness.kinesis.put_keys("b", "x");
@@ -99,7 +101,7 @@ async fn a_reader_that_gives_up_drops_waiting_records_and_all_are_redelivered_in
         }
         second(delivery, &harness, &history).await
     };
-    let (subscription, _others) = beside_another(&harness, &me, horizon()).await;
+    let (subscription, _others) = beside_another(&harness, &me, reliable()).await;
     let mut work = subscription.buffer_by_key(10, work);
     let done = results(&mut work, seconds(40)).await;
     assert_eq!(done, ["failed", "failed", "failed", "a0#1", "a1#1", "a2#1"]);
@@ -122,7 +124,7 @@ async fn a_reader_that_gives_up_does_not_keep_its_shard_until_a_redelivery_is_du
         }
         second(delivery, &harness, &history).await
     };
-    let stream = horizon().retry_backoff(seconds(60)..=seconds(60));
+    let stream = reliable().retry_backoff(seconds(60)..=seconds(60));
     let (subscription, _others) = beside_another(&harness, &me, stream).await;
     let mut work = subscription.buffer_by_key(10, work);
     assert_eq!(results(&mut work, seconds(25)).await, ["failed", "a0#1", "a1#1", "a2#1"]);
@@ -239,7 +241,7 @@ async fn no_future_begins_while_the_lease_may_belong_to_another_instance() {
         me.table.script.heal();
         sleep(seconds(60)).await;
     };
-    let work = me.subscribe(horizon()).await.buffer_by_shard(4, async |delivery: Delivery| {
+    let work = me.subscribe(reliable()).await.buffer_by_shard(4, async |delivery: Delivery| {
         lock(&started).push(name(&delivery).to_owned());
         sleep(seconds(40)).await;
         delivery.ack();

@@ -6,7 +6,7 @@ use super::{Calls, dead, run, two_attempts};
 use crate::{
     adapters::process::batch_failures::BatchFailures,
     simulation::model::{
-        harness::{Harness, horizon, millis, name, names, seconds, within},
+        harness::{Harness, horizon, millis, name, names, reliable, seconds, within},
         script::{Fault, Rule},
     },
 };
@@ -112,7 +112,7 @@ async fn closing_during_a_pause_gives_the_record_and_all_behind_it_back_and_the_
 async fn a_lease_that_is_lost_during_a_pause_ends_the_batch() {
     let (harness, calls) = (Harness::new(&["a"]), Calls::default());
     harness.kinesis.put("a", 4);
-    let subscription = harness.instance("me").subscribe(horizon().retry_backoff(seconds(60)..=seconds(60))).await;
+    let subscription = harness.instance("me").subscribe(reliable().retry_backoff(seconds(60)..=seconds(60))).await;
     let work = subscription.batches(2).unwrap().process(1, async |batch| {
         calls.note(&harness, &batch);
         Ok::<_, String>(if harness.millis() == 0 { vec![0] } else { Vec::new() })
@@ -172,7 +172,7 @@ async fn no_attempt_begins_while_the_lease_may_belong_to_another_instance() {
     let (harness, calls) = (Harness::new(&["a"]), Calls::default());
     harness.kinesis.put("a", 2);
     let me = harness.instance("me");
-    let subscription = me.subscribe(horizon().retry_backoff(seconds(30)..=seconds(30))).await;
+    let subscription = me.subscribe(reliable().retry_backoff(seconds(30)..=seconds(30))).await;
     let work = subscription.batches(1).unwrap().process(1, async |batch| {
         calls.note(&harness, &batch);
         Ok::<_, String>(if harness.millis() == 0 { vec![0] } else { Vec::new() })
@@ -196,7 +196,7 @@ async fn closing_while_the_lease_is_in_doubt_gives_a_failed_record_back() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
-    let subscription = me.subscribe(horizon().retry_backoff(seconds(60)..=seconds(60))).await;
+    let subscription = me.subscribe(reliable().retry_backoff(seconds(60)..=seconds(60))).await;
     let closer = subscription.closer();
     let work = subscription.batches(1).unwrap().process(1, async |_| Err::<(), _>("no"));
     let close = async {

@@ -69,7 +69,9 @@ async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
     };
     let stats = subscription.stats_handle();
     let work = subscription.batches(size).unwrap().process(n, handler);
-    run(if in_order { work.in_order() } else { work }, seconds(200)).await;
+    // If no call succeeds after a record has failed, its last attempt is repeated for two minutes (B3).
+    let poison = by_name.values().filter(|work| work.fails >= 2).count() as u64;
+    run(if in_order { work.in_order() } else { work }, seconds(200 + 120 * poison)).await;
     let done = done.into_inner().unwrap();
     for (shard, of) in [("a", &works[0]), ("b", &works[1])] {
         let at_first = done.iter().filter(|(name, attempt)| name.starts_with(shard) && *attempt == 1);

@@ -103,7 +103,7 @@ fn through_channel(rows: Items) -> Items {
     receiver.boxed()
 }
 
-// B17, Z7
+// B17, L12
 #[tokio::test(start_paused = true)]
 async fn a_record_whose_error_ends_the_pipeline_is_delivered_at_the_next_start() {
     for is_behind_channel in [false, true] {
@@ -123,7 +123,7 @@ async fn a_record_whose_error_ends_the_pipeline_is_delivered_at_the_next_start()
     }
 }
 
-// B17, Z7
+// B17, L12
 #[tokio::test(start_paused = true)]
 async fn an_error_that_waits_for_a_slow_call_does_not_settle_its_record() {
     for is_behind_channel in [false, true] {
@@ -150,19 +150,20 @@ async fn an_error_that_waits_for_a_slow_call_does_not_settle_its_record() {
     }
 }
 
-// B17, Z7
+// B17, L12
 #[tokio::test(start_paused = true)]
-async fn a_record_whose_error_the_program_handles_is_skipped() {
+async fn a_record_whose_error_the_program_ignores_holds_the_checkpoint() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 10);
     let table = Table::new(|rows| Answer::unless_any(&["a5"], rows));
     let subscription = subscribe(&harness, horizon().max_attempts(2).stop_at_tip()).await;
+    let closer = subscription.closer();
     let rows =
         items(subscription).filter(|item| ready(!item.as_ref().is_err_and(|it| it.class() == ErrorClass::Record)));
     to_end(table.write(rows.boxed(), None)).await.unwrap();
-    sleep(seconds(1)).await;
+    assert!(!closer.close().await.is_complete());
     assert_eq!(table.rows.borrow().len(), 9);
-    assert_eq!(harness.checkpoint("a").await, "after a9");
+    assert_eq!(harness.checkpoint("a").await, "after a4");
 }
 
 // B17

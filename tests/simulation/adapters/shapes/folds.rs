@@ -20,7 +20,9 @@ use crate::{
     archive::{Archive, Files, JsonLines},
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, name, names, next, range, seconds, take, within},
+            harness::{
+                CapturedLogs, Harness, horizon, millis, name, names, next, range, reliable, seconds, take, within,
+            },
             script::Rule,
             scripted_table::TableOp,
         },
@@ -214,17 +216,17 @@ async fn a_bounded_read_ends_if_another_instance_finishes_the_shard_of_a_failed_
     harness.kinesis.put("a", 3);
     harness.kinesis.close("a");
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(horizon().stop_at_tip()).await;
+    let mut subscription = me.subscribe(reliable().stop_at_tip()).await;
     me.table.fail(Rule::on(TableOp::Take).always());
     AckSet::from_iter(take(&mut subscription, 3).await).nack();
-    let mut other = harness.instance("other").subscribe(horizon()).await;
+    let mut other = harness.instance("other").subscribe(reliable()).await;
     AckSet::from_iter(take(&mut other, 3).await).ack();
     assert!(timeout(seconds(20), subscription.next()).await.expect("the stream ends").is_none());
 }
 
 // A10, B3
 #[tokio::test(start_paused = true)]
-async fn one_failed_file_is_no_outage_but_two_in_a_row_are() {
+async fn one_failed_file_pauses_the_delivery_and_two_in_a_row_stall_the_health() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 100);
     let subscription = harness.instance("me").subscribe(horizon()).await;
@@ -233,6 +235,7 @@ async fn one_failed_file_is_no_outage_but_two_in_a_row_are() {
     for health in ["ok", "stalled"] {
         file.acks.nack_because("slow down");
         file = files.try_next().await.unwrap().unwrap();
+        assert!(stats.snapshot().sink_failure.unwrap().is_paused && file.value.len() < 10, "{:?}", file.value);
         assert_eq!(stats.snapshot().health().as_str(), health);
     }
 }

@@ -36,7 +36,8 @@ async fn reject_outranks_nack_which_outranks_ack_in_any_order() {
         ("rn", None, 1),
         ("ua", Some(1), 0),
         ("nu", Some(2), 0),
-        ("un", Some(2), 0),
+        // A nack during an outage uses no attempt (B3).
+        ("un", Some(1), 0),
     ];
     for (verdicts, again, letters) in table {
         let harness = Harness::new(&["a"]);
