@@ -105,9 +105,8 @@ async fn a_refusal_that_needs_a_person_becomes_lasting_with_its_cause() {
         let server = S3Server::start().await;
         server.bucket().refusal = Some((status, code));
         let stream = archive_at(&server).await.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
-        let records = broker(&kinesis).await.subscribe(stream).await.unwrap();
+        let mut records = broker(&kinesis).await.subscribe(stream).await.unwrap();
         let stats = records.stats_handle();
-        let mut records = records;
         let error = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap_err();
         assert!(matches!(error, KinesisError::Lasting { .. }), "{error:?}");
         assert!(chain(&error).contains(says) && chain(&error).contains(code), "{}", chain(&error));

@@ -26,7 +26,7 @@ use serde_json::{Value, json, value::RawValue};
 use tokio::{task::JoinHandle, time::timeout};
 
 use self::store::{Fault, FaultyStore};
-use crate::wire::{PATIENCE, eventually, item, quick, reading, rows};
+use crate::wire::{PATIENCE, eventually, hiding, item, quick, reading, rows};
 
 /// The writes of a claim are its entry, the check of conditional puts, and the entry that says where the shard began.
 const FIRST_CLAIM: Range<usize> = 0..3;
@@ -68,7 +68,7 @@ impl<'a> Job<'a> {
 
     /// Each subscription has its own leases, so only the archive prevents duplicates.
     async fn subscribe(&self, archive: &Archive) -> Subscription {
-        reading(self.kinesis, &MemoryLeaseStore::new(), archive.resume(quick(&self.stream).stop_at_tip())).await
+        reading(self.kinesis, &MemoryLeaseStore::new(), archive.resume(hiding(&self.stream).stop_at_tip())).await
     }
 
     async fn run(&self, archive: Archive, files: Files<u64, JsonLines>) {
@@ -158,7 +158,7 @@ async fn a_hand_over_and_a_close_commit_the_open_files() {
     let (seen, mut count) = tokio::sync::watch::channel(0);
     let start = async || {
         let (archive, seen) = (job.archive(), seen.clone());
-        let records = reading(&kinesis, &leases, archive.resume(quick(&job.stream))).await;
+        let records = reading(&kinesis, &leases, archive.resume(hiding(&job.stream))).await;
         let files = Files::new(JsonLines::zstd).max_wait(Duration::MAX).time_by(move |_| {
             seen.send_modify(|count| *count += 1);
             UNIX_EPOCH
@@ -186,7 +186,7 @@ async fn files_roll_by_size_at_whole_records_and_by_time() {
     job.run(job.archive(), files()).await;
     job.publish(8..10).await;
     let archive = job.archive();
-    let records = reading(&kinesis, &MemoryLeaseStore::new(), archive.resume(quick(&job.stream))).await;
+    let records = reading(&kinesis, &MemoryLeaseStore::new(), archive.resume(hiding(&job.stream))).await;
     let _running = spawn(records, archive, files().max_wait(Duration::from_millis(10)));
     eventually("the last file is committed", async || job.objects("data").await.len() >= 3).await;
     assert_eq!(job.objects("data").await.into_values().collect::<Vec<_>>(), ["0\n1\n2\n3\n", "4\n5\n6\n7\n", "8\n9\n"]);
@@ -213,7 +213,7 @@ async fn partitions_are_escaped_and_an_impossible_folder_rejects_its_record() {
         .partition_by("a/b", move |n| tenants[index(n)].clone())
         .time_by(move |n| UNIX_EPOCH + Duration::from_secs(hours[index(n)] * 3_600 + 3_599));
     let archive = job.archive();
-    let stream = archive.resume(quick(&job.stream).stop_at_tip().dead_letter("bad").dead_letter_if_missing(1));
+    let stream = archive.resume(hiding(&job.stream).stop_at_tip().dead_letter("bad").dead_letter_if_missing(1));
     finish(spawn(reading(&kinesis, &MemoryLeaseStore::new(), stream).await, archive, files)).await;
     let objects = job.objects("data").await;
     let folders: Vec<_> =
@@ -270,7 +270,8 @@ async fn an_archive_that_cannot_keep_its_promise_says_why() {
     let kinesis = Emulator::start();
     let job = Job::new(&kinesis, 1, 0..2).await;
     let assert_refused = async |archive: Archive, cause: &str| {
-        let error = item(&mut job.subscribe(&archive).await).await.unwrap().unwrap_err();
+        let mut records = reading(&kinesis, &MemoryLeaseStore::new(), archive.resume(quick(&job.stream))).await;
+        let error = item(&mut records).await.unwrap().unwrap_err();
         assert!(matches!(error, KinesisError::Resume { .. }) && chain(&error).contains(cause), "{}", chain(&error));
     };
     assert_refused(job.faulty(Fault::IgnoreConditions, 0).0, "ignores conditional puts").await;

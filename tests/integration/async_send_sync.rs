@@ -74,8 +74,8 @@ fn every_stream_can_be_polled_on_another_thread() {
     stream::<Tolerant>();
     stream::<Batches>();
     stream::<Batches<Tolerant>>();
-    stream::<ChunksTimeout<Tolerant, Result<Delivery, KinesisError>>>();
-    stream::<TryChunksTimeout<Tolerant, Delivery, KinesisError>>();
+    stream::<ChunksTimeout<Subscription, Result<Delivery, KinesisError>>>();
+    stream::<TryChunksTimeout<Subscription, Delivery, KinesisError>>();
     value::<Subscription>();
     value::<Tolerant>();
     value::<(Batches, Batches<Tolerant>)>();
@@ -95,13 +95,13 @@ fn fused<T: FusedStream + Send + 'static>(make: impl FnOnce() -> T) {
 #[test]
 fn parallel_adapters_can_move_to_another_thread_if_their_futures_can() {
     type Pinned = Pin<Box<dyn Future<Output = Result<(), KinesisError>> + Send>>;
-    stream::<BufferBy<Tolerant, Bytes, fn(Delivery) -> Pinned, Pinned>>();
+    stream::<BufferBy<Subscription, Bytes, fn(Delivery) -> Pinned, Pinned>>();
     // The futures of async closures are not `Unpin`, but the adapters over them are, if their source is.
-    unpinned(|| given::<Tolerant>().map_ok(|delivery| delivery).batches(1).expect("a size within the limits"));
-    unpinned(|| given::<Tolerant>().try_chunks_timeout(1, std::time::Duration::ZERO));
-    unpinned(|| given::<Tolerant>().buffer_by_key(32, async |delivery| delivery.commit().await));
+    unpinned(|| given::<Subscription>().map_ok(|delivery| delivery).batches(1).expect("a size within the limits"));
+    unpinned(|| given::<Subscription>().try_chunks_timeout(1, std::time::Duration::ZERO));
+    unpinned(|| given::<Subscription>().buffer_by_key(32, async |delivery| delivery.commit().await));
     unpinned(|| given::<Subscription>().buffer_by_shard(32, async |delivery| delivery.commit().await));
-    let decoded = || given::<Tolerant>().and_then(async |delivery| Ok(delivery.map(|bytes| bytes.len())));
+    let decoded = || given::<Subscription>().and_then(async |delivery| Ok(delivery.map(|bytes| bytes.len())));
     fused(move || decoded().err_into::<Box<dyn Error + Send + Sync>>().buffer_by_key(32, async |_| Ok(())));
 }
 

@@ -12,7 +12,7 @@ use kinesis_stream::{
 use kinesis_stream_support::{Emulator, Harness, Op, unique};
 use tokio::time::{Duration, timeout};
 
-use crate::wire::{PATIENCE, eventually, item, quick, reading, records, rows, seal, text, texts, up_to_seals};
+use crate::wire::{PATIENCE, eventually, hiding, item, quick, reading, records, rows, seal, text, texts, up_to_seals};
 
 async fn stream(harness: &Harness, name: &str, shards: u32, records: usize) -> String {
     let stream = unique(name);
@@ -40,7 +40,7 @@ async fn a_restart_reads_exactly_the_records_of_uncommitted_batches() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "batches", 2, 200).await;
     let store = MemoryLeaseStore::new();
-    let mut batches = reading(&harness, &store, quick(stream)).await.batches(16).unwrap();
+    let mut batches = reading(&harness, &store, hiding(stream)).await.batches(16).unwrap();
     let mut said = Vec::new();
     while said.len() < 100 {
         let batch = next(&mut batches).await;
@@ -86,7 +86,7 @@ async fn a_pipeline_of_batches_by_shard_closes_cleanly_with_every_checkpoint_at_
     let harness = Harness::from_env();
     let stream = &stream(&harness, "by-shard", 4, 400).await;
     let store = MemoryLeaseStore::new();
-    let batches = reading(&harness, &store, quick(stream)).await.batches_by_shard(25).unwrap();
+    let batches = reading(&harness, &store, hiding(stream)).await.batches_by_shard(25).unwrap();
     let closer = batches.get_ref().closer();
     let seen = Mutex::new((Vec::new(), BTreeMap::new()));
     let pipeline = batches.try_for_each_concurrent(4, async |batch| {
@@ -153,7 +153,7 @@ async fn a_poison_record_of_a_batch_becomes_a_dead_letter_and_every_other_record
     kinesis.put_all("stream", (0..64).map(|i| (format!("key {i}"), i.to_string()))).await;
     let store = MemoryLeaseStore::new();
     let (first, longest) = (Duration::from_millis(10), Duration::from_millis(40));
-    let deadly = quick("stream").retry_backoff(first..=longest).max_attempts(2).dead_letter("dead");
+    let deadly = hiding("stream").retry_backoff(first..=longest).max_attempts(2).dead_letter("dead");
     let subscription = reading(&kinesis, &store, deadly.dead_letter_if_missing(1)).await;
     let (closer, stats) = (subscription.closer(), subscription.stats_handle());
     let done = Mutex::new(Vec::new());

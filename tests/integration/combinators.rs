@@ -9,14 +9,14 @@ use std::{
 };
 
 use futures::Sink;
-use kinesis_stream::{Checkpoint, ExtendedSequenceNumber, MemoryLeaseStore, Tolerant, prelude::*};
+use kinesis_stream::{Checkpoint, ExtendedSequenceNumber, MemoryLeaseStore, prelude::*};
 use kinesis_stream_support::{AwsError, Emulator, Harness, Op};
 use tokio::{
     sync::{Barrier, oneshot},
     time::{Duration, timeout},
 };
 
-use crate::wire::{PATIENCE, eventually, quick, reading, records, rows, seal, text, texts, up_to_seals};
+use crate::wire::{PATIENCE, eventually, hiding, quick, reading, records, rows, seal, text, texts, up_to_seals};
 
 const STREAM: &str = "stream";
 
@@ -37,8 +37,8 @@ fn said(records: std::ops::Range<usize>) -> Vec<String> {
     records.map(|i| format!("record {i}")).collect()
 }
 
-async fn tolerant(harness: &Harness, store: &MemoryLeaseStore) -> Tolerant {
-    reading(harness, store, quick(STREAM)).await
+async fn subscribed(harness: &Harness, store: &MemoryLeaseStore) -> Subscription {
+    reading(harness, store, hiding(STREAM)).await
 }
 
 /// The checkpoint of the one shard.
@@ -61,7 +61,7 @@ async fn left_over(harness: &Harness, store: &MemoryLeaseStore) -> Vec<String> {
 #[tokio::test]
 async fn map_ok_and_try_buffer_unordered_yield_results_as_they_finish_and_settle_every_record() {
     let (kinesis, store, after) = holding(8).await;
-    let quakes = tolerant(&kinesis, &store).await;
+    let quakes = subscribed(&kinesis, &store).await;
     // The first record waits for another one, so it cannot be the first result.
     let (told, tell) = oneshot::channel::<()>();
     let (told, tell) = (RefCell::new(Some(tell)), RefCell::new(Some(told)));
@@ -87,7 +87,7 @@ async fn map_ok_and_try_buffer_unordered_yield_results_as_they_finish_and_settle
 async fn try_buffer_unordered_continues_past_transient_errors_and_ends_at_a_fatal_error() {
     let (kinesis, store, after) = holding(8).await;
     kinesis.faults().on(Op::GetRecords).first(2).fail(AwsError::INTERNAL_FAILURE);
-    let quakes = tolerant(&kinesis, &store).await;
+    let quakes = subscribed(&kinesis, &store).await;
     let done = RefCell::new(Vec::new());
     let pipeline = quakes
         .map_ok(async |delivery| {
@@ -111,7 +111,7 @@ async fn try_buffer_unordered_continues_past_transient_errors_and_ends_at_a_fata
 
 // X1
 #[tokio::test]
-async fn a_try_pipeline_that_is_not_tolerant_ends_at_the_first_failed_read_and_loses_no_record() {
+async fn a_try_pipeline_that_gets_handled_errors_ends_at_the_first_failed_read_and_loses_no_record() {
     let (kinesis, store, _) = holding(3).await;
     kinesis.faults().on(Op::GetRecords).first(1).fail(AwsError::INTERNAL_FAILURE);
     let quakes = reading(&kinesis, &store, quick(STREAM)).await;
@@ -125,7 +125,7 @@ async fn a_try_pipeline_that_is_not_tolerant_ends_at_the_first_failed_read_and_l
 #[tokio::test]
 async fn buffered_works_on_several_records_at_once_and_keeps_their_order() {
     let (kinesis, store, after) = holding(8).await;
-    let quakes = tolerant(&kinesis, &store).await;
+    let quakes = subscribed(&kinesis, &store).await;
     // The barrier opens only when four records are being worked on.
     let four = Barrier::new(4);
     let decoded = quakes.take(8).map(async |item| {
@@ -146,7 +146,7 @@ async fn buffered_works_on_several_records_at_once_and_keeps_their_order() {
 #[tokio::test]
 async fn chunks_timeout_yields_full_batches_and_a_partial_batch_at_the_timeout() {
     let (kinesis, store, after) = holding(10).await;
-    let mut quakes = tolerant(&kinesis, &store).await;
+    let mut quakes = subscribed(&kinesis, &store).await;
     let batches = (&mut quakes).chunks_timeout(4, Duration::from_millis(50)).take(3);
     let settled =
         batches.map(|batch| batch.into_iter().collect::<Result<Vec<Delivery>, _>>()).and_then(async |batch| {
@@ -157,7 +157,7 @@ async fn chunks_timeout_yields_full_batches_and_a_partial_batch_at_the_timeout()
     let batches: Vec<Vec<String>> = ended(settled.try_collect()).await.unwrap();
     assert_eq!(batches, [said(0..4), said(4..8), said(8..10)]);
     assert_eq!(checkpoint(&store).await, after.last().cloned());
-    assert!(quakes.into_inner().close().await.is_clean());
+    assert!(quakes.close().await.is_clean());
     assert_eq!(left_over(&kinesis, &store).await, said(0..0));
 }
 
@@ -165,8 +165,8 @@ async fn chunks_timeout_yields_full_batches_and_a_partial_batch_at_the_timeout()
 #[tokio::test]
 async fn ready_chunks_yields_all_available_records_in_one_batch() {
     let (kinesis, store, after) = holding(10).await;
-    let quakes = tolerant(&kinesis, &store).await;
-    eventually("the page is read ahead", async || quakes.get_ref().stats().shards[0].bytes_held > 0).await;
+    let quakes = subscribed(&kinesis, &store).await;
+    eventually("the page is read ahead", async || quakes.stats().shards[0].bytes_held > 0).await;
     let mut batches = quakes.ready_chunks(100);
     let batch: Vec<Delivery> = ended(batches.next()).await.unwrap().into_iter().collect::<Result<_, _>>().unwrap();
     assert_eq!(texts(&batch), said(0..10));
@@ -181,7 +181,7 @@ async fn ready_chunks_yields_all_available_records_in_one_batch() {
 #[tokio::test]
 async fn take_until_leaves_the_other_records_and_a_restart_reads_exactly_those() {
     let (kinesis, store, after) = holding(10).await;
-    let mut quakes = tolerant(&kinesis, &store).await;
+    let mut quakes = subscribed(&kinesis, &store).await;
     let (stop, stopped) = oneshot::channel::<()>();
     let stop = RefCell::new(Some(stop));
     let taken = (&mut quakes).take_until(stopped).and_then(async |delivery| {
@@ -194,7 +194,7 @@ async fn take_until_leaves_the_other_records_and_a_restart_reads_exactly_those()
     });
     let taken: Vec<String> = ended(taken.try_collect()).await.unwrap();
     assert_eq!(taken, said(0..3));
-    assert!(quakes.into_inner().close().await.is_clean());
+    assert!(quakes.close().await.is_clean());
     assert_eq!(checkpoint(&store).await, Some(after[2].clone()));
     assert_eq!(left_over(&kinesis, &store).await, said(3..10));
 }
@@ -209,7 +209,7 @@ enum Event {
 #[tokio::test]
 async fn select_merges_a_ticker_and_the_records_keep_their_order() {
     let (kinesis, store, after) = holding(10).await;
-    let quakes = reading(&kinesis, &store, quick(STREAM)).await;
+    let quakes = reading(&kinesis, &store, hiding(STREAM)).await;
     let closer = quakes.closer();
     let records = quakes.map_ok(Event::Record).chain(stream::iter([Ok(Event::End)]));
     let ticks = stream::unfold(tokio::time::interval(Duration::from_millis(10)), async |mut ticker| {
@@ -291,7 +291,7 @@ impl Sink<Delivery> for &mut Table {
 #[tokio::test]
 async fn forward_feeds_a_settling_sink_and_flushes_it_at_the_end() {
     let (kinesis, store, after) = holding(10).await;
-    let quakes = tolerant(&kinesis, &store).await;
+    let quakes = subscribed(&kinesis, &store).await;
     let mut table = Table::default();
     ended(quakes.take(10).forward(&mut table)).await.unwrap();
     assert_eq!(table.written.concat(), said(0..10));
@@ -299,7 +299,7 @@ async fn forward_feeds_a_settling_sink_and_flushes_it_at_the_end() {
     assert_eq!(checkpoint(&store).await, after.last().cloned());
 
     let (kinesis, store, after) = holding(3).await;
-    let quakes = tolerant(&kinesis, &store).await;
+    let quakes = subscribed(&kinesis, &store).await;
     let commits = sink::unfold((), async |(), delivery: Delivery| delivery.commit().await.map(drop));
     ended(quakes.take(3).forward(commits)).await.unwrap();
     assert_eq!(checkpoint(&store).await, after.last().cloned());
@@ -346,7 +346,7 @@ async fn buffer_by_key_keeps_the_order_of_each_key_even_with_redeliveries() {
     let key = |i: usize| format!("key {}", i % 8);
     kinesis.put_all(STREAM, (0..160).map(|i| (key(i), i.to_string()))).await;
     let store = MemoryLeaseStore::new();
-    let quakes = reading(&kinesis, &store, quick(STREAM)).await;
+    let quakes = reading(&kinesis, &store, hiding(STREAM)).await;
     let closer = quakes.closer();
     let by_key = RefCell::new(BTreeMap::<String, Vec<usize>>::new());
     let mut work = quakes.buffer_by_key(4, async |delivery| {
@@ -384,7 +384,7 @@ async fn buffer_by_key_keeps_the_order_of_each_key_even_with_redeliveries() {
 #[tokio::test]
 async fn the_chunks_of_tokio_stream_follow_map_and_buffer_unordered() {
     let (kinesis, store, after) = holding(8).await;
-    let decoded = tolerant(&kinesis, &store)
+    let decoded = subscribed(&kinesis, &store)
         .await
         .map(async |delivery| delivery.unwrap().map(|payload| String::from_utf8(payload.to_vec()).unwrap()));
     let chunks = tokio_stream::StreamExt::chunks_timeout(decoded.buffer_unordered(4), 3, Duration::from_millis(50));

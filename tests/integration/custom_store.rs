@@ -1,7 +1,7 @@
 //! Custom lease stores: one as a user would write it, and one whose calls fail.
 
 use futures::StreamExt;
-use kinesis_stream::{Delivery, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, LeaseStore, Subscription};
+use kinesis_stream::{Delivery, ErrorClass, KinesisBroker, KinesisError, KinesisStream, LeaseStore, Subscription};
 use kinesis_stream_support::Emulator;
 use tokio::time::{Duration, sleep, timeout};
 
@@ -28,7 +28,12 @@ async fn fill(kinesis: &Emulator, shard: &str, n: usize) {
     }
 }
 
+/// Yields every error, so that a test fails at one that it does not expect.
 fn quick() -> KinesisStream {
+    hiding().yield_handled_errors()
+}
+
+fn hiding() -> KinesisStream {
     KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
@@ -45,8 +50,18 @@ async fn reading(kinesis: &Emulator, store: impl LeaseStore, stream: KinesisStre
 
 type Item = Result<Delivery, KinesisError>;
 
-async fn item(subscription: &mut (impl futures::Stream<Item = Item> + Unpin)) -> Item {
+async fn item(subscription: &mut Subscription) -> Item {
     timeout(PATIENCE, subscription.next()).await.expect("an item arrives in time").expect("the stream has not ended")
+}
+
+/// The next record, after any transient errors.
+async fn record_after_errors(subscription: &mut Subscription) -> Delivery {
+    loop {
+        match item(subscription).await {
+            Ok(delivery) => return delivery,
+            Err(error) => assert_eq!(error.class(), ErrorClass::Transient, "{error}"),
+        }
+    }
 }
 
 fn text(delivery: &Delivery) -> String {

@@ -11,7 +11,9 @@ use kinesis_stream::{
 use kinesis_stream_support::{AwsError, Emulator, Op};
 use tokio::time::Duration;
 
-use crate::wire::{eventually, instance, item, quick, reading, record, records, rows, seal, texts, up_to_seals};
+use crate::wire::{
+    eventually, hiding, instance, item, quick, reading, record, records, rows, seal, texts, up_to_seals,
+};
 
 const STREAM: &str = "quakes";
 const DEAD: &str = "quakes-dead";
@@ -50,10 +52,19 @@ async fn a_dead_letter_holds_the_exact_record_and_its_origin_and_a_restart_does_
     let arrived = last.arrived_at();
     assert_eq!(last.attempt(), 2);
     last.nack_because("no such place");
-    eventually("the record is settled", async || {
-        checkpoint(&store).await == Some(Checkpoint::After(published.sequence_number().clone().into()))
-    })
-    .await;
+    // No other record shows that the sink works, so the last attempt is repeated until the grace period is over (B3).
+    let repeats = async {
+        loop {
+            let again = record(&mut subscription).await;
+            assert_eq!(again.attempt(), 2);
+            again.nack_because("no such place");
+        }
+    };
+    let settled = Some(Checkpoint::After(published.sequence_number().clone().into()));
+    tokio::select! {
+        () = repeats => {}
+        () = eventually("the record is settled", async || checkpoint(&store).await == settled) => {}
+    }
 
     let mut dead = broker.subscribe(quick(DEAD)).await.unwrap();
     let delivery = record(&mut dead).await;
@@ -95,7 +106,7 @@ async fn a_failing_dead_letter_stream_blocks_only_its_record_until_it_recovers()
     let mut subscription = reading(&kinesis, &store, deadly(1)).await;
     let first = record(&mut subscription).await;
     let before = Some(Checkpoint::At(first.sequence_number().clone()));
-    first.nack();
+    first.reject("poison");
     let rest = records(&mut subscription, 4).await;
     assert_eq!(texts(&rest), ["1", "2", "3", "4"]);
     let last = Some(Checkpoint::After(rest[3].extended_sequence_number()));
@@ -134,7 +145,7 @@ async fn forward_passes_a_record_that_is_too_large_for_its_target_to_the_dead_le
     kinesis.create_stream("out", 1).await;
     kinesis.put_all(STREAM, ["a", "large", "b"].map(|text| ("key".to_owned(), text.to_owned()))).await;
     let (table, letters) = mpsc::channel();
-    let stream = quick(STREAM).stop_at_tip().dead_letter_with(move |letter| ready(table.send(letter)));
+    let stream = hiding(STREAM).stop_at_tip().dead_letter_with(move |letter| ready(table.send(letter)));
     for _ in 0..2 {
         let broker = instance(&kinesis, &store).await;
         let copies = broker.subscribe(stream.clone()).await.unwrap().map_ok(|delivery| {

@@ -344,7 +344,12 @@ async fn stored_rows_survive_a_kill_in_the_middle_of_a_write() {
 }
 
 /// The lease keeps its default times: `renew_interval` also limits each write, and a busy disk may sync for seconds.
+/// Yields every error, so that a test fails at one that it does not expect.
 fn quick() -> KinesisStream {
+    hiding().yield_handled_errors()
+}
+
+fn hiding() -> KinesisStream {
     KinesisStream::reliable(STREAM)
         .poll_interval(Duration::from_millis(20))
         .reads_per_second(1_000)
@@ -461,13 +466,13 @@ async fn a_lost_answer_of_any_write_neither_loses_nor_repeats_a_record() {
         let store = LostAnswer::new(Arc::new(EmbeddedLeaseStore::open(folder.file()).unwrap()), lost);
         let broker_of = |store| broker(&kinesis, store).connect();
         let first = broker_of(Arc::new(store) as Arc<dyn LeaseStore>).await.unwrap();
-        let mut tolerant = first.subscribe(quick()).await.unwrap();
+        let mut records = first.subscribe(hiding()).await.unwrap();
         for i in 0..3 {
-            let delivery = timeout(PATIENCE, tolerant.next()).await.unwrap().unwrap().unwrap();
+            let delivery = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap();
             assert_eq!(text(&delivery), i.to_string(), "with the answer of write {lost} lost");
             assert_eq!(delivery.commit().await.unwrap(), Commit::Stored);
         }
-        assert!(tolerant.into_inner().close().await.is_clean());
+        assert!(records.close().await.is_clean());
         drop(first);
         let store = reopened(&folder.file()).await;
         let second = broker_of(Arc::new(store) as Arc<dyn LeaseStore>).await.unwrap();

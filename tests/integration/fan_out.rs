@@ -9,7 +9,7 @@ use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
     clock::without_waiting,
-    wire::{PATIENCE, eventually, instance, item, quick, reading, record, text},
+    wire::{PATIENCE, eventually, hiding, instance, item, quick, reading, record, text},
 };
 
 fn pushed(stream: &str) -> KinesisStream {
@@ -77,7 +77,7 @@ async fn a_consumer_is_registered_once_and_stays_until_it_is_deregistered() {
 async fn another_program_with_the_same_consumer_is_told_and_costs_no_record() {
     let kinesis = emulator(Duration::ZERO, Duration::from_mins(5)).await;
     let mut first = reading(&kinesis, &MemoryLeaseStore::new(), pushed("s")).await;
-    let second = reading(&kinesis, &MemoryLeaseStore::new(), pushed("s")).await;
+    let second = reading(&kinesis, &MemoryLeaseStore::new(), hiding("s").fan_out(FanOut::registered("alerts"))).await;
     let second = tokio::spawn(second.for_each(async |delivery| delivery.unwrap().ack()));
     let (mut taken, mut told) = (Vec::new(), None);
     for i in 0.. {

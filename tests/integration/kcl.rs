@@ -134,7 +134,7 @@ async fn between_remembered_acks(kcl: Kcl) {
     for (checkpoint_every, first) in [("1", 4), ("100", 2)] {
         let mut site = Site::new("acks", 1).await;
         site.put(10).await;
-        let subscribe = || site.subscribe(|stream| stream.initial_position(KinesisPosition::horizon()).remember_acks());
+        let subscribe = || site.subscribe(|stream| stream.remember_acks().yield_handled_errors());
         let mut before = subscribe().await;
         for delivery in records(&mut before, 10).await {
             if !["r2", "r6"].contains(&text(&delivery).as_str()) {
@@ -221,7 +221,7 @@ async fn both_at_once(kcl: Kcl) {
     let mut worker = Worker::start(kcl, &site, &[HORIZON]);
     worker.handled(40).await;
 
-    let subscription = site.subscribe(|stream| stream.initial_position(KinesisPosition::horizon())).await;
+    let subscription = site.subscribe(|stream| stream).await;
     let (closer, ours) = (subscription.closer(), Arc::new(Mutex::new(BTreeSet::new())));
     let handled = Arc::clone(&ours);
     let reading = tokio::spawn(subscription.try_for_each(move |delivery| {

@@ -333,13 +333,10 @@ fn a_table_change_has_its_time_in_either_unit() {
 }
 
 #[tokio::test(start_paused = true)]
-#[expect(deprecated, reason = "programs use it")]
-async fn the_deprecated_decoder_has_typed_images_and_removes_one_layer_of_base64() {
-    let change = payload::dynamodb_change::<BTreeMap<String, CString>>(&insertion(&json!({"b": {"B": "QVFJRA=="}})));
-    assert_eq!(change.unwrap().new_image.unwrap()["b"].as_bytes(), b"AQID");
+async fn an_expiry_is_decoded_from_a_delivery_with_its_origin_and_its_old_image() {
     let text = removal(1_700_000_000_123, None, &json!({"type": "Service", "principalId": "dynamodb.amazonaws.com"}));
-    assert_refused(payload::dynamodb_change::<u8>(&text), "as a DynamoDB change: OldImage: ");
-    let delivery = testing::delivery(text).build().0.try_map(payload::dynamodb_change).unwrap();
+    assert_refused(payload::table_change(&text).unwrap().typed::<u8>(), "OldImage: ");
+    let delivery = testing::delivery(text).build().0.try_map(|bytes| payload::table_change(bytes)?.typed()).unwrap();
     let change: &TableChange<Value> = delivery.payload();
     assert_eq!([&change.id, &change.region, &change.table], ["e1", "eu-west-1", "orders"]);
     assert_eq!((change.kind, change.is_expiry), (ChangeKind::Remove, true));

@@ -1,6 +1,6 @@
 //! Publishing many records, end to end: to an emulator behind a fault layer.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{Router, extract::DefaultBodyLimit};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     clock::tick_by_tick,
-    wire::{eventually, instance, item, quick, reading, records, rows, seal, texts, up_to_seals},
+    wire::{eventually, hiding, instance, item, quick, reading, records, rows, seal, texts, up_to_seals},
 };
 
 const STREAM: &str = "stream";
@@ -254,7 +254,7 @@ async fn a_pipeline_from_stream_to_stream_restarts_after_a_sink_failure_without_
     for is_denied in [true, false] {
         let broker = instance(&kinesis, &store).await;
         let sink = broker.publisher().sink(PublishTo::new(OUT).request_records(20).max_requests(1)).unwrap();
-        let subscription = broker.subscribe(quick(STREAM)).await.unwrap();
+        let subscription = broker.subscribe(hiding(STREAM)).await.unwrap();
         let closer = subscription.closer();
         let pipeline = subscription
             .map_ok(|delivery| {
@@ -308,7 +308,7 @@ async fn an_aggregate_is_reported_as_one_and_a_single_record_stays_plain() {
     let results = publisher.publish_all(PublishTo::new(STREAM).aggregate(), many).await;
     assert!(failures(&results).is_empty());
     publisher.publish_all(PublishTo::new(STREAM).aggregate(), [Outgoing::new("key", "alone")]).await;
-    let mut subscription = reading(&kinesis, &MemoryLeaseStore::new(), quick(STREAM)).await;
+    let mut subscription = reading(&kinesis, &MemoryLeaseStore::new(), quick(STREAM).refuse_aggregates()).await;
     let error = item(&mut subscription).await.unwrap().unwrap_err();
     let KinesisError::AggregatedRecord { sequence_number, data, partition_key, .. } = &error else { panic!("{error}") };
     assert_eq!(
@@ -361,4 +361,18 @@ async fn aggregates_across_keys_reach_a_filtering_reader_in_order_across_a_split
         rounds.dedup();
         assert_eq!(rounds, ["0", "1", "2"], "{key}");
     }
+}
+
+#[tokio::test]
+async fn a_stream_is_named_by_a_reference_to_any_standard_string() {
+    let kinesis = kinesis(1).await;
+    let (publisher, record) = (publisher(&kinesis).await, || Outgoing::new("key", "data"));
+    publisher.publish(&Arc::<str>::from(STREAM), record()).await.unwrap();
+    publisher.publish(&Arc::new(STREAM.to_owned()), record()).await.unwrap();
+    publisher.publish(&Box::<str>::from(STREAM), record()).await.unwrap();
+    publisher.publish(&Cow::from(STREAM), record()).await.unwrap();
+    for name in &[STREAM, STREAM] {
+        publisher.publish(name, record()).await.unwrap();
+    }
+    assert_eq!(kinesis.records(STREAM, SHARD).await.len(), 6);
 }

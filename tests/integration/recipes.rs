@@ -160,10 +160,9 @@ const MANY_AT_ONCE: &[(&str, Recipe)] = &[
 ];
 
 const LOOPS: &[(&str, Recipe)] = &[
-    ("a loop with state that it changes", |quakes, _, database| {
+    ("a loop with state that it changes", |mut quakes, _, database| {
         tokio::spawn(async move {
             let mut seen = 0;
-            let mut quakes = quakes;
             while let Some(quake) = quakes.try_next().await? {
                 database.insert(quake.payload()).await?;
                 seen += 1;

@@ -1,7 +1,6 @@
-//! What earlier releases stored still opens, and what their programs say still compiles.
+//! What earlier releases stored still opens.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, HashMap},
     fs::{self, File},
     io,
@@ -13,11 +12,11 @@ use std::{
 
 use aws_sdk_dynamodb::types::AttributeValue;
 use flate2::read::GzDecoder;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt};
 use kinesis_stream::{
     Checkpoint, ConnectedKinesisBroker, DeadLetter, DeliveryStreamExt, DynamoDbLeaseStore, EmbeddedLeaseStore,
-    ExtendedSequenceNumber, Held, KinesisBroker, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
-    MemoryLeaseStore, Outgoing, Record, Seen, SinkPosition, Take, Write,
+    ExtendedSequenceNumber, Held, KinesisBroker, KinesisStream, Lease, LeaseKey, LeaseStore, MemoryLeaseStore,
+    Outgoing, Record, Seen, SinkPosition, Take, Write,
     archive::{
         Archive, Files, JsonLines,
         object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path as ObjectPath},
@@ -95,7 +94,7 @@ async fn delivered(release: &str, file: &str) -> Vec<Record> {
     for (key, data) in stored(release, file) {
         kinesis.put(STREAM, &key, data).await;
     }
-    let all = KinesisStream::reliable(STREAM).stop_at_tip();
+    let all = KinesisStream::reliable(STREAM).stop_at_tip().yield_handled_errors();
     let records = broker.subscribe(all).await.expect("the stream exists").map_ok(|delivery| {
         let (record, acker) = delivery.into_parts();
         acker.ack();
@@ -349,7 +348,7 @@ async fn an_archive_is_continued_after_its_position_and_keeps_its_files() {
     let bucket = bucket_with(&old).await;
 
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
-    let all = KinesisStream::reliable(STREAM).stop_at_tip();
+    let all = KinesisStream::reliable(STREAM).stop_at_tip().yield_handled_errors();
     let texts = broker.subscribe(archive.resume(all)).await.unwrap().split_each(payload::json_lines::<String>);
     timeout(PATIENCE, archive.write(texts, Files::new(JsonLines::plain))).await.unwrap().unwrap();
 
@@ -408,47 +407,4 @@ async fn an_instance_of_170130a_is_asked_for_half_of_its_shards() {
 async fn a_lease_of_170130a_stays_foreign_where_the_kcl_may_have_taken_it() {
     let (_server, store) = table(vec![held_by_170130a(shard(0))]).await;
     assert!(rows(&store.bare_shard_ids()).await[0].is_foreign);
-}
-
-/// As programs for 0.1.0 have it.
-mod source {
-    use kinesis_stream::prelude::StreamTimeoutExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn chunks_come_by_the_old_name_of_the_trait() {
-        let chunks: Vec<_> = stream::iter(1..=3).chunks_timeout(2, PATIENCE).collect().await;
-        assert_eq!(chunks, [vec![1, 2], vec![3]]);
-    }
-
-    #[tokio::test]
-    async fn a_stream_is_named_by_a_reference_to_any_standard_string() {
-        let (kinesis, broker) = start(1, MemoryLeaseStore::new()).await;
-        let (publisher, record) = (broker.publisher(), || Outgoing::new("key", "data"));
-        publisher.publish(&Arc::<str>::from(STREAM), record()).await.unwrap();
-        publisher.publish(&Arc::new(STREAM.to_owned()), record()).await.unwrap();
-        publisher.publish(&Box::<str>::from(STREAM), record()).await.unwrap();
-        publisher.publish(&Cow::from(STREAM), record()).await.unwrap();
-        for name in &[STREAM, STREAM] {
-            publisher.publish(name, record()).await.unwrap();
-        }
-        assert_eq!(kinesis.records(STREAM, &shard(0)).await.len(), 6);
-    }
-
-    #[test]
-    fn a_checkpoint_is_made_from_its_text() {
-        for (text, number, sub) in [("49", "49", 0), ("49:7", "49", 7), ("49:x", "49:x", 0), ("", "", 0)] {
-            let meant = Checkpoint::After(ExtendedSequenceNumber::new(number, sub));
-            assert_eq!(Checkpoint::After(text.into()), meant);
-            assert_eq!(Checkpoint::After(text.to_owned().into()), meant);
-        }
-    }
-
-    #[test]
-    fn keys_and_conditions_are_struct_literals() {
-        let key = LeaseKey { consumer: "c".into(), stream: "s".into(), shard: "x".into() };
-        assert_eq!(Held { key, owner: "a".into(), epoch: 1 }, Held::new(LeaseKey::new("c", "s", "x"), "a", 1));
-        assert_eq!(Seen { epoch: 1, counter: 2 }, Seen::new(1, 2));
-    }
 }

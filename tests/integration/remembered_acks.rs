@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use kinesis_stream::{Delivery, KinesisPosition, KinesisStream, LeaseStore, contract};
+use kinesis_stream::{Delivery, KinesisStream, LeaseStore, contract};
 use kinesis_stream_support::Emulator;
 
 use crate::{
@@ -18,7 +18,7 @@ pub(crate) async fn survive_a_restart(store: &(impl LeaseStore + Clone), inspect
     let kinesis = Emulator::start();
     kinesis.create_stream(STREAM, 1).await;
     kinesis.put_all(STREAM, (0..4_000).map(|index| ("key", index.to_string()))).await;
-    let stream = KinesisStream::reliable(STREAM).remember_acks();
+    let stream = KinesisStream::reliable(STREAM).remember_acks().yield_handled_errors();
     let index = |delivery: &Delivery| text(delivery).parse::<usize>().expect("a number");
 
     let mut first = reading(&kinesis, store, stream.clone()).await;

@@ -15,8 +15,8 @@ use std::{
 
 use futures::{FutureExt, StreamExt};
 use kinesis_stream::{
-    Checkpoint, Delivery, ErrorClass, Held, KinesisBroker, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
-    MemoryLeaseStore, Seen, StoreFuture, Subscription, Take, Write,
+    Checkpoint, Delivery, ErrorClass, Held, KinesisBroker, KinesisStream, Lease, LeaseKey, LeaseStore, Leases,
+    MemoryLeaseStore, Renewal, Seen, StoreFuture, Subscription, Take, Write,
 };
 use kinesis_stream_support::{AwsError, Emulator, Op, Rng, Shard, chain, seeds};
 use tokio::{
@@ -138,6 +138,7 @@ fn descriptor() -> KinesisStream {
         .list_interval(Duration::from_millis(500))
         .read_limit(7)
         .max_in_flight(20)
+        .yield_handled_errors()
 }
 
 fn text(delivery: &Delivery) -> String {

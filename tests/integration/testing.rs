@@ -172,7 +172,8 @@ async fn errors_come_in_their_place() {
         let failed = |class| Err(testing::error(class));
         [failed(Transient), failed(Loss), Ok("a"), Ok("b"), failed(Lasting), failed(Record), Ok("c"), failed(Transient)]
     };
-    let (orders, _) = testing::subscription(items()).await;
+    let (orders, _) =
+        testing::subscription(items()).stream(KinesisStream::reliable("orders").yield_handled_errors()).await;
     let all = ["Transient", "Loss", "a", "b", "Lasting", "Record", "c", "Transient"];
     assert_eq!(payloads(orders).await, all);
 

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, env};
 
 use kinesis_stream::{
-    ConnectedKinesisBroker, Delivery, FanOut, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, Lease,
-    LeaseStore, Subscription,
+    ConnectedKinesisBroker, Delivery, FanOut, KinesisBroker, KinesisError, KinesisStream, Lease, LeaseStore,
+    Subscription,
 };
 use kinesis_stream_support::Harness;
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -28,9 +28,14 @@ const FAN_OUT: &str = "KINESIS_STREAM_FAN_OUT";
 /// The environment variable that says that the server limits reads as AWS does.
 const LIMITS: &str = "KINESIS_STREAM_LIMITS";
 
-/// A stream that is read from the horizon with short intervals: a local server has no limits, and tests wait for
-/// leases.
+/// As [`hiding`], but it yields every error, so that [`record`] fails at one that the test does not expect.
 pub(crate) fn quick(stream: &str) -> KinesisStream {
+    hiding(stream).yield_handled_errors()
+}
+
+/// A stream with short intervals: a local server has no limits, and tests wait for leases. It hides the errors that the
+/// library handles, as is the default.
+pub(crate) fn hiding(stream: &str) -> KinesisStream {
     let stream = match env::var(FAN_OUT) {
         Ok(consumer) => KinesisStream::reliable(stream).fan_out(FanOut::registered(consumer)),
         Err(_) => KinesisStream::reliable(stream),
@@ -40,7 +45,6 @@ pub(crate) fn quick(stream: &str) -> KinesisStream {
         None => stream.poll_interval(Duration::from_millis(20)).reads_per_second(1_000),
     };
     stream
-        .initial_position(KinesisPosition::horizon())
         .checkpoint_interval(Duration::from_millis(50))
         .renew_interval(Duration::from_millis(200))
         .lease_ttl(Duration::from_secs(1))

@@ -75,10 +75,7 @@ async fn a_minute_without_postgres_loses_nothing_and_health_and_an_alert_say_why
 
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.consumer("archive").connect().await.unwrap();
-    let quakes = KinesisStream::reliable("quakes")
-        .max_attempts(5)
-        .dead_letter("quakes-dead")
-        .dead_letter_if_missing(1);
+    let quakes = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead").dead_letter_if_missing(1);
     let quakes = broker.subscribe(quakes).await.unwrap();
     let (stats, closer) = (quakes.stats_handle(), quakes.closer());
     let pipeline = quakes.try_for_each_concurrent(64, async |quake| {

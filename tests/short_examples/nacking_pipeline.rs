@@ -1,6 +1,6 @@
 //! A pipeline of plain combinators that nacks what fails, as many programs do. A test can disturb its lookup and its
-//! write. The file `ack-on-drop` selects that setting. It uses `KinesisStream::new`, under which a restart skips a
-//! malformed record.
+//! write. The files `ack-on-drop` and `dead-letters` select those settings. Without dead letters, each start ends at
+//! the first malformed record.
 mod trouble;
 
 use std::io::Write;
@@ -13,11 +13,13 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let table = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("quake-archive").lease_store(table).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes");
+    let mut quakes = KinesisStream::reliable("quakes");
+    if std::fs::exists("dead-letters")? {
+        quakes = quakes.dead_letter("quakes-dead").dead_letter_if_missing(1);
+    }
     let on_drop = if std::fs::exists("ack-on-drop")? { OnDrop::Ack } else { OnDrop::Redeliver };
     let quakes = broker.subscribe(quakes.on_drop(on_drop)).await?;
     let consumed = quakes
-         // Drops the errors that the library logs and handles.
         .decode_each(kinesis_stream::payload::json)
         .map(async |quake| Ok(enrich(quake?).await))
         .buffer_unordered(64)

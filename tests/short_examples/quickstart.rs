@@ -20,6 +20,7 @@ use crate::{
 const TROUBLED: &str = "troubled_quickstart";
 const NACKING: &str = "nacking_pipeline";
 const ACK_ON_DROP: &str = "ack-on-drop";
+const DEAD_LETTERS: &str = "dead-letters";
 
 /// A copy of the pipeline, with its lease table and a stream of two shards. The keys `alice` and `bob` have one each.
 struct Quickstart {
@@ -267,7 +268,7 @@ async fn the_loop_over_batches_ends_under_head() {
 // A2
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
-async fn with_ack_on_drop_the_records_around_a_malformed_one_are_written() {
+async fn with_ack_on_drop_a_malformed_record_is_not_skipped_and_the_records_around_it_are_written() {
     let program = Quickstart::new(NACKING).await;
     program.begin(ACK_ON_DROP);
     program.kinesis.put_all("quakes", [("alice", "1"), ("alice", "oops"), ("alice", "2")]).await;
@@ -275,11 +276,13 @@ async fn with_ack_on_drop_the_records_around_a_malformed_one_are_written() {
     program.logged("cannot decode the payload as JSON").await;
     let first_run = program.rows();
 
+    program.begin(DEAD_LETTERS);
     program.put("alice", 3..4).await;
     let example = program.start();
     eventually("the restart has caught up", async || program.rows().contains(&3)).await;
     assert!(stop(example, Signal::TERM).await.success());
     assert_eq!(&first_run | &program.rows(), BTreeSet::from([1, 2, 3]));
+    assert_eq!(program.set_aside().await, BTreeSet::from(["oops".to_owned()]));
 }
 
 // A2

@@ -4,9 +4,7 @@
 
 use std::{process::Stdio, sync::Arc};
 
-use kinesis_stream::{
-    DynamoDbLeaseStore, Held, LeaseKey, LeaseStore, PostgresLeaseStore, Renewal, Take, Tolerant, prelude::*,
-};
+use kinesis_stream::{DynamoDbLeaseStore, Held, LeaseKey, LeaseStore, PostgresLeaseStore, Renewal, Take, prelude::*};
 use kinesis_stream_testing::{Call, DynamoDb, Emulator, Op};
 use serde_json::Value;
 use tokio::{
@@ -178,13 +176,12 @@ async fn finish(command: &mut Command, input: &[u8]) -> Ended {
     Ended { code: child.wait().await.unwrap().code().unwrap(), out, err }
 }
 
-async fn subscribe(broker: &ConnectedKinesisBroker) -> Tolerant {
-    let stream = KinesisStream::reliable(STREAM);
-    broker.subscribe(stream).await.unwrap()
+async fn subscribe(broker: &ConnectedKinesisBroker) -> Subscription {
+    broker.subscribe(STREAM).await.unwrap()
 }
 
 /// The payloads of the next records, sorted. Each is committed.
-async fn next(records: &mut Tolerant, count: usize) -> Vec<String> {
+async fn next(records: &mut Subscription, count: usize) -> Vec<String> {
     let mut payloads = Vec::new();
     while payloads.len() < count {
         let delivery = timeout(PATIENCE, records.next()).await.expect("a record comes").unwrap().unwrap();
@@ -392,7 +389,7 @@ async fn reset_under_a_sink(site: &Site) {
     let position = Arc::new(std::sync::Mutex::new(None));
     let read = async |expected: &[&str]| {
         let (broker, stored) = (site.broker("worker-1").await, Arc::clone(&position));
-        let stream = KinesisStream::reliable(STREAM).stop_at_tip();
+        let stream = KinesisStream::reliable(STREAM).stop_at_tip().yield_handled_errors();
         let stream = stream.resume_from(move |_, _| future::ok::<_, KinesisError>(stored.lock().unwrap().clone()));
         let write = |record: Delivery| {
             *position.lock().unwrap() = Some(record.sink_position());

@@ -12,7 +12,7 @@ use aws_smithy_http_client::Connector;
 use aws_smithy_runtime_api::client::http::HttpConnector;
 use aws_smithy_types::{body::SdkBody, byte_stream::ByteStream};
 use futures::TryStreamExt;
-use kinesis_stream::{KinesisBroker, KinesisPosition, KinesisStream};
+use kinesis_stream::{KinesisBroker, KinesisStream};
 use kinesis_stream_testing::{Emulator, cbor};
 use serde_json::{Value, json};
 use tokio::time::{Duration, sleep, timeout};
@@ -177,7 +177,7 @@ async fn keys_keep_their_order_when_the_shard_count_is_updated() {
     assert!(kinesis.shards("s").await[2..].iter().all(|shard| !shard.parents.is_empty()));
 
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await.unwrap();
-    let stream = KinesisStream::reliable("s").stop_at_tip();
+    let stream = KinesisStream::reliable("s").stop_at_tip().yield_handled_errors();
     let read = broker.subscribe(stream.poll_interval(Duration::from_millis(50))).await.unwrap().map_ok(|delivery| {
         let said = (delivery.partition_key().unwrap().to_owned(), delivery.payload()[0]);
         delivery.ack();

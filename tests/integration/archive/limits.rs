@@ -23,7 +23,7 @@ use super::{
     store::{Fault, FaultyStore},
     two_files,
 };
-use crate::wire::{PATIENCE, quick, reading};
+use crate::wire::{PATIENCE, hiding, reading};
 
 async fn published(bucket: &InMemory) -> Vec<ObjectMeta> {
     bucket.list(Some(&"data".into())).try_collect().await.unwrap()
@@ -86,7 +86,7 @@ async fn a_denial_becomes_lasting_and_an_outage_does_not() {
     let case = async |(fault, from): (Fault, usize)| {
         let job = Job::new(&kinesis, 1, 0..20).await;
         let (archive, store) = job.faulty(fault, from);
-        let stream = archive.resume(quick(&job.stream).stop_at_tip().patience(Duration::from_secs(1)));
+        let stream = archive.resume(hiding(&job.stream).stop_at_tip().patience(Duration::from_secs(1)));
         let records = reading(&kinesis, &kinesis_stream::MemoryLeaseStore::new(), stream).await;
         let (stats, (lasting, mut told)) = (records.stats_handle(), tokio::sync::mpsc::unbounded_channel());
         let numbers = records.split_each(payload::json_lines);

@@ -9,7 +9,7 @@ use tokio::time::{Duration, sleep, timeout};
 use super::{
     PATIENCE, SHARDS, STREAM, eventually,
     faulty::{CallOutcome, FaultyStore},
-    fill, item, kinesis, quick, reading, text,
+    fill, item, kinesis, quick, reading, record_after_errors, text,
 };
 
 // L9
@@ -71,10 +71,9 @@ async fn failing_checkpoint_writes_of_one_shard_do_not_block_another_shard() {
     assert!(matches!(&error, KinesisError::Store { shard: Some(shard), .. } if shard.as_str() == SHARDS[0]), "{error}");
     let error = item(&mut subscription).await.unwrap_err();
     assert!(matches!(error, KinesisError::Store { .. }) && error.class() == ErrorClass::Transient, "{error}");
-    let mut moving = subscription;
     for _ in 0..3 {
         fill(&kinesis, SHARDS[1], 1).await;
-        let delivery = item(&mut moving).await.unwrap();
+        let delivery = record_after_errors(&mut subscription).await;
         assert_eq!(delivery.shard().as_str(), SHARDS[1]);
         assert_eq!(delivery.commit().await.unwrap(), Commit::Stored);
     }
@@ -110,7 +109,7 @@ async fn a_lease_survives_renewals_that_fail_for_less_than_its_ttl() {
     eventually("renewals continue", async || *failures.lock().unwrap() == 3).await;
     assert_eq!(held.commit().await.unwrap(), Commit::Stored);
     fill(&kinesis, SHARDS[0], 1).await;
-    assert_eq!(item(&mut subscription).await.unwrap().epoch(), 1);
+    assert_eq!(record_after_errors(&mut subscription).await.epoch(), 1);
 }
 
 // E3
@@ -136,7 +135,7 @@ async fn no_record_is_delivered_past_the_ttl_of_a_lease_that_cannot_be_renewed()
     // The store is back and no other instance took the shard, so delivery continues.
     store.decide(|_, _| CallOutcome::Passes);
     assert_eq!(held.commit().await.unwrap(), Commit::Stored);
-    assert_eq!(text(&item(&mut subscription).await.unwrap()), "late");
+    assert_eq!(text(&record_after_errors(&mut subscription).await), "late");
 }
 
 // L5, X1
@@ -151,9 +150,8 @@ async fn a_hanging_store_does_not_block_the_start_and_is_reported() {
     let error = item(&mut subscription).await.unwrap_err();
     assert!(matches!(error, KinesisError::Store { shard: None, action: "reading the leases", .. }), "{error}");
     store.decide(|_, _| CallOutcome::Passes);
-    let mut subscription = subscription;
     for i in 0..2 {
-        let delivery = item(&mut subscription).await.unwrap();
+        let delivery = record_after_errors(&mut subscription).await;
         assert_eq!(text(&delivery), i.to_string());
         delivery.ack();
     }

@@ -7,7 +7,7 @@ use std::{
 
 use futures::{FutureExt, future};
 use kinesis_stream::{
-    Checkpoint, Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Seen, StoreError, StoreFuture, Take, Write,
+    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, StoreFuture, Take, Write,
 };
 
 /// The outcome of a call.

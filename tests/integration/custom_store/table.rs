@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use kinesis_stream::{
-    Checkpoint, Held, Lease, LeaseKey, LeaseStore, Leases, Seen, ShardId, StoreError, StoreFuture, Take, Write,
+    Checkpoint, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, ShardId, StoreError, StoreFuture, Take, Write,
 };
 
 /// A store as a user would write one over a database: a table of text columns.
@@ -22,6 +22,8 @@ struct Columns {
     created: Option<i64>,
     wanted_by: String,
     ttl: Option<Duration>,
+    quiet: String,
+    weight: Option<u64>,
 }
 
 fn to_text(checkpoint: &Checkpoint) -> Result<String, StoreError> {
@@ -63,7 +65,9 @@ impl Columns {
             .with_parents(self.parents.split_whitespace().map(Into::into).collect())
             .with_stream_created(self.created)
             .with_wanted_by(name(&self.wanted_by))
-            .with_ttl(self.ttl))
+            .with_ttl(self.ttl)
+            .with_quiet((!self.quiet.is_empty()).then(|| self.quiet.as_str().into()))
+            .with_weight(self.weight))
     }
 
     fn seen(&self) -> Seen {
@@ -102,10 +106,6 @@ fn holds(held: &Held) -> impl Fn(&Columns) -> bool {
 }
 
 impl LeaseStore for Table {
-    fn leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Vec<Lease>> {
-        Box::pin(async move { self.read_leases(consumer, stream).await?.into_rows() })
-    }
-
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
         Box::pin(async move {
             let rows = self.rows.lock().await;
@@ -135,6 +135,8 @@ impl LeaseStore for Table {
                 created: take.stream_created,
                 wanted_by: String::new(),
                 ttl: take.ttl,
+                quiet: old.map(|row| row.quiet.clone()).unwrap_or_default(),
+                weight: old.and_then(|row| row.weight),
             };
             let lease = row.lease(&take.key)?;
             rows.insert(take.key.clone(), row);
@@ -142,17 +144,18 @@ impl LeaseStore for Table {
         })
     }
 
-    fn renew<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        Box::pin(self.update(&held.key, holds(held), |_| ()))
-    }
-
-    fn checkpoint<'a>(&'a self, held: &'a Held, checkpoint: &'a Checkpoint) -> StoreFuture<'a, Write> {
+    fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
         Box::pin(async move {
-            let text = to_text(checkpoint)?;
-            let ends = *checkpoint == Checkpoint::ShardEnd;
+            let checkpoint = renewal.checkpoint.as_ref().map(to_text).transpose()?;
             let change = |row: &mut Columns| {
-                row.checkpoint = text;
-                if ends {
+                if let Some(text) = checkpoint {
+                    row.checkpoint = text;
+                }
+                if let Some(mark) = &renewal.quiet {
+                    mark.as_str().clone_into(&mut row.quiet);
+                }
+                row.weight = renewal.weight.or(row.weight);
+                if renewal.checkpoint == Some(Checkpoint::ShardEnd) {
                     row.wanted_by.clear();
                 }
             };

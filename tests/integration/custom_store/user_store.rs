@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use kinesis_stream::{
-    Commit, ErrorClass, KinesisError, MemoryLeaseStore,
+    Checkpoint, Commit, ErrorClass, ExtendedSequenceNumber, KinesisError, MemoryLeaseStore,
     contract::{self, LostAnswer},
 };
 
-use super::{SHARDS, fill, item, kinesis, quick, reading, table::Table, text};
+use super::{SHARDS, fill, hiding, item, kinesis, quick, reading, table::Table, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_custom_store_can_fulfil_the_contract() {
@@ -65,18 +65,27 @@ async fn a_lost_answer_of_any_write_neither_loses_nor_repeats_a_record() {
     for lost in 1..=8 {
         let memory = MemoryLeaseStore::new();
         let store = LostAnswer::new(Arc::new(memory.clone()), lost);
-        let mut first = reading(&kinesis, store, quick()).await;
+        let mut first = reading(&kinesis, store, hiding()).await;
         for i in 0..3 {
             let delivery = item(&mut first).await.unwrap();
             assert_eq!(text(&delivery), i.to_string(), "with the answer of write {lost} lost");
             assert_eq!(delivery.commit().await.unwrap(), Commit::Stored);
         }
-        assert!(first.into_inner().close().await.is_clean());
+        assert!(first.close().await.is_clean());
         let mut second = reading(&kinesis, memory, quick()).await;
         for i in 3..6 {
             let delivery = item(&mut second).await.unwrap();
             assert_eq!(text(&delivery), i.to_string(), "with the answer of write {lost} lost");
             delivery.ack();
         }
+    }
+}
+
+#[test]
+fn a_checkpoint_is_made_from_its_text() {
+    for (text, number, sub) in [("49", "49", 0), ("49:7", "49", 7), ("49:x", "49:x", 0), ("", "", 0)] {
+        let meant = Checkpoint::After(ExtendedSequenceNumber::new(number, sub));
+        assert_eq!(Checkpoint::After(text.into()), meant);
+        assert_eq!(Checkpoint::After(text.to_owned().into()), meant);
     }
 }

@@ -3,8 +3,8 @@
 use aws_sdk_dynamodb::{primitives::Blob, types::AttributeValue};
 use futures::StreamExt;
 use kinesis_stream::{
-    Checkpoint, DynamoDbLeaseStore, Held, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore,
-    QuietMark, Seen, StoreErrorKind, Take, Write,
+    Checkpoint, DynamoDbLeaseStore, Held, KinesisError, KinesisStream, Lease, LeaseKey, LeaseStore, QuietMark, Seen,
+    StoreErrorKind, Take, Write,
 };
 use kinesis_stream_support::{AwsError, Emulator, Op};
 
@@ -271,7 +271,8 @@ async fn an_expired_shard_that_the_kcl_left_unread_fails_only_one_run() {
     let _denied = kinesis.faults().on(Op::GetShardIterator).shard(SHARD).fail(AwsError::NOT_FOUND);
     for expected in [&["record", "gone"][..], &["record"]] {
         kinesis.put_all(STREAM, [("key", "payload".to_owned())]).await;
-        let mut job = reading(&kinesis, &store, KinesisStream::reliable(STREAM).stop_at_tip()).await;
+        let mut job =
+            reading(&kinesis, &store, KinesisStream::reliable(STREAM).stop_at_tip().yield_handled_errors()).await;
         let mut seen = Vec::new();
         while let Some(item) = job.next().await {
             match item {

@@ -21,7 +21,7 @@ fn aggregated(user_records: &[&str]) -> Vec<u8> {
 
 // R12
 #[tokio::test]
-async fn an_aggregated_record_yields_an_error_that_names_it_at_its_place_in_the_order() {
+async fn a_refused_aggregate_is_an_error_at_its_place_and_a_restart_without_the_setting_gets_its_user_records() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "aggregated", 1).await;
     let blob = aggregated(&["one", "two"]);
@@ -29,10 +29,11 @@ async fn an_aggregated_record_yields_an_error_that_names_it_at_its_place_in_the_
     let (shard, number) = harness.put(stream, "a", blob.clone()).await;
     harness.put(stream, "key", "behind").await;
     let store = MemoryLeaseStore::new();
-    let mut first = reading(&harness, &store, quick(stream)).await;
+    let mut first = reading(&harness, &store, quick(stream).refuse_aggregates()).await;
 
     let before = record(&mut first).await;
     assert_eq!(text(&before), "before");
+    let covered = Some(after(&before));
     before.ack();
     let error = item(&mut first).await.unwrap().unwrap_err();
     assert_eq!(error.class(), ErrorClass::Record);
@@ -45,26 +46,26 @@ async fn an_aggregated_record_yields_an_error_that_names_it_at_its_place_in_the_
     }
     let behind = record(&mut first).await;
     assert_eq!(text(&behind), "behind");
-    let covered = Some(after(&behind));
-    assert_eq!(behind.commit().await.unwrap(), Commit::Stored);
-    assert!(first.close().await.is_clean());
+    // The error has not settled its record.
+    assert_eq!(behind.commit().await.unwrap(), Commit::Deferred);
+    first.close().await;
     assert_eq!(rows(&store, stream).await[&shard].checkpoint, covered);
 
     let seals = seal(&harness, stream).await;
     let mut second = reading(&harness, &store, quick(stream)).await;
-    assert_eq!(up_to_seals(&mut second, seals).await, Vec::<String>::new());
+    assert_eq!(up_to_seals(&mut second, seals).await, ["one", "two", "behind"]);
 }
 
 // R12
 #[tokio::test]
-async fn an_aggregated_record_behind_an_open_delivery_is_reported_again_after_a_restart() {
+async fn a_refused_aggregate_behind_an_open_delivery_is_reported_again_after_a_restart() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "aggregated-again", 1).await;
     harness.put(stream, "key", "before").await;
     let (_, number) = harness.put(stream, "a", aggregated(&["one"])).await;
     let store = MemoryLeaseStore::new();
     for _ in 0..2 {
-        let once = quick(stream).drain_timeout(Duration::ZERO);
+        let once = quick(stream).refuse_aggregates().drain_timeout(Duration::ZERO);
         let mut subscription = reading(&harness, &store, once).await;
         let open = record(&mut subscription).await;
         assert_eq!(text(&open), "before");

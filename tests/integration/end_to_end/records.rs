@@ -8,13 +8,13 @@ use std::{
 use bytes::Bytes;
 use futures::StreamExt;
 use kinesis_stream::{
-    Checkpoint, Commit, ErrorClass, KinesisBroker, KinesisError, KinesisPosition, LeaseStore, MemoryLeaseStore,
-    Outgoing,
+    Checkpoint, Commit, ErrorClass, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, LeaseStore,
+    MemoryLeaseStore, Outgoing,
 };
 use kinesis_stream_support::{ENDPOINT_VARIABLE, Harness, unique};
 
 use super::{fill, numbered, stream};
-use crate::wire::{instance, quick, reading, record, seal, text, up_to_seals};
+use crate::wire::{hiding, instance, quick, reading, record, records, seal, text, texts, up_to_seals};
 
 // S1, S3
 #[tokio::test]
@@ -104,6 +104,21 @@ async fn create_if_missing_creates_a_missing_stream_and_leaves_an_existing_one_u
     }
 }
 
+// R5
+#[tokio::test]
+async fn a_bare_name_starts_at_the_oldest_record_and_latest_at_the_tip() {
+    let harness = Harness::from_env();
+    let stream = &stream(&harness, "start", 1).await;
+    harness.put(stream, "key", "old").await;
+    let broker = instance(&harness, &MemoryLeaseStore::new()).await;
+    let mut bare = broker.subscribe(stream.as_str()).await.unwrap();
+    let latest = KinesisStream::reliable(stream).consumer("latest").initial_position(KinesisPosition::latest());
+    let mut at_tip = broker.subscribe(latest).await.unwrap();
+    harness.put(stream, "key", "new").await;
+    assert_eq!(texts(&records(&mut bare, 2).await), ["old", "new"]);
+    assert_eq!(text(&record(&mut at_tip).await), "new");
+}
+
 // L5
 #[tokio::test]
 async fn a_record_put_after_subscribing_at_the_tip_always_arrives() {
@@ -147,7 +162,7 @@ async fn a_deleted_stream_ends_its_subscription_after_one_error_that_says_so() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "deleted", 1).await;
     harness.put(stream, "key", "record").await;
-    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), quick(stream)).await;
+    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), hiding(stream)).await;
     subscription.next().await.unwrap().unwrap().ack();
     harness.delete_stream(stream).await;
     let error = subscription.next().await.unwrap().unwrap_err();

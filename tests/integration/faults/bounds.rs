@@ -11,7 +11,7 @@ use kinesis_stream_support::Op;
 use tokio::time::{Duration, sleep};
 
 use super::{OTHER, SHARD, STREAM, kinesis};
-use crate::wire::{eventually, quick, reading, record, records, seal, text, up_to_seals};
+use crate::wire::{eventually, hiding, quick, reading, record, records, seal, text, up_to_seals};
 
 // A5
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn work(delivery: Delivery) {
 async fn settling_from_many_threads_in_every_way_while_shards_split_loses_no_record() {
     let kinesis = kinesis(4).await;
     let store = MemoryLeaseStore::new();
-    let descriptor = quick(STREAM).max_in_flight(100).read_limit(60).poll_interval(Duration::from_millis(5));
+    let descriptor = hiding(STREAM).max_in_flight(100).read_limit(60).poll_interval(Duration::from_millis(5));
     let subscription = reading(&kinesis, &store, descriptor).await;
     let closer = subscription.closer();
     let seen = Arc::new(Mutex::new(BTreeSet::new()));

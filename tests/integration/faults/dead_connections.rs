@@ -16,7 +16,7 @@ use tokio::{
 use super::{STREAM, kinesis};
 use crate::{
     clock::tick_by_tick,
-    wire::{PATIENCE, quick},
+    wire::{PATIENCE, hiding},
 };
 
 /// Shorter than the 20 s of silence that end a subscription to a shard, and than the 30 s of `call_timeout`.
@@ -93,8 +93,8 @@ async fn every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one(
         });
         kinesis.faults().count(Op::PutRecord) == 2
     };
-    let polled = reads_on(certificate, HTTP_2, quick(STREAM));
-    let pushed = reads_on(certificate, HTTP_2, quick(STREAM).fan_out(FanOut::registered("alerts")));
+    let polled = reads_on(certificate, HTTP_2, hiding(STREAM));
+    let pushed = reads_on(certificate, HTTP_2, hiding(STREAM).fan_out(FanOut::registered("alerts")));
     // Handshakes and new clients keep this thread busy, which must not count as silence.
     let recovered = tick_by_tick(Box::pin(join5(with_deadline, awaited, slow, polled, pushed))).await;
     assert_eq!(recovered, (true, true, true, true, true));
@@ -104,5 +104,5 @@ async fn every_kind_of_call_leaves_a_dead_connection_and_none_leaves_a_slow_one(
 #[tokio::test]
 async fn a_read_leaves_a_dead_connection_of_http_1() {
     let Some(certificate) = &trusted("a_read_leaves_a_dead_connection_of_http_1").await else { return };
-    assert!(tick_by_tick(Box::pin(reads_on(certificate, Protocol::Http1, quick(STREAM)))).await);
+    assert!(tick_by_tick(Box::pin(reads_on(certificate, Protocol::Http1, hiding(STREAM)))).await);
 }

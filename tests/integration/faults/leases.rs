@@ -8,15 +8,15 @@ use kinesis_stream_support::{AwsError, Op};
 use tokio::time::Instant;
 
 use super::{SHARD, STREAM, fill, kinesis, numbered, reads::reads};
-use crate::wire::{PATIENCE, eventually, quick, reading, records, rows, seal, text, up_to_seals};
+use crate::wire::{PATIENCE, eventually, hiding, quick, reading, records, rows, seal, text, up_to_seals};
 
 // X1, X2
 #[tokio::test]
-async fn a_tolerant_pipeline_survives_an_outage_a_throttle_and_a_lost_lease() {
+async fn a_pipeline_survives_an_outage_a_throttle_and_a_lost_lease() {
     let kinesis = kinesis(1).await;
     let store = MemoryLeaseStore::new();
-    let mut subscription = reading(&kinesis, &store, quick(STREAM)).await;
-    let stats = subscription.get_ref().stats_handle();
+    let mut subscription = reading(&kinesis, &store, hiding(STREAM)).await;
+    let stats = subscription.stats_handle();
     let mut next = async || -> Result<Delivery, KinesisError> {
         Ok(subscription.try_next().await?.expect("the stream has not ended"))
     };
@@ -97,13 +97,12 @@ async fn a_replay_that_loses_its_lease_before_the_first_settlement_restarts_wher
     assert_eq!(commit_all(records(&mut first, 10).await).await.unwrap(), Commit::Stored);
     assert!(first.close().await.is_clean());
 
-    let forced = quick(STREAM).start_at(KinesisPosition::horizon());
+    let forced = hiding(STREAM).start_at(KinesisPosition::horizon());
     let mut replay = reading(&kinesis, &store, forced).await;
     let stats = replay.stats_handle();
     let held = records(&mut replay, 3).await;
     steal_lease(&store).await;
     noticed(&stats, held[0].epoch()).await;
-    let mut replay = replay;
     let mut epoch = 0;
     for text in numbered(0..5) {
         let delivery = replay.try_next().await.unwrap().unwrap();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use aws_config::{BehaviorVersion, Region, SdkConfig, retry::RetryConfig, timeout::TimeoutConfig};
 use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
 use kinesis_stream::{
-    Action, Checkpoint, Commit, ErrorClass, FailureKind, KinesisBroker, KinesisError, KinesisPosition,
+    Action, Checkpoint, Commit, ErrorClass, FailureKind, KinesisBroker, KinesisError, KinesisPosition, KinesisStream,
     MemoryLeaseStore, Subscription, commit_all,
 };
 use kinesis_stream_support::{AwsError, Emulator, Op};
@@ -103,6 +103,25 @@ fn impatient(kinesis: &Emulator, attempt: Duration) -> SdkConfig {
         .retry_config(RetryConfig::disabled())
         .timeout_config(TimeoutConfig::builder().operation_attempt_timeout(attempt).build())
         .build()
+}
+
+// R10, X1
+#[tokio::test]
+async fn a_failed_read_is_hidden_by_default_and_yielded_on_request() {
+    for is_yielded in [false, true] {
+        let kinesis = kinesis(1).await;
+        fill(&kinesis, 0..3).await;
+        let failure = kinesis.faults().on(Op::GetRecords).first(1).fail(AwsError::INTERNAL_FAILURE);
+        let stream = KinesisStream::reliable(STREAM);
+        let stream = if is_yielded { stream.yield_handled_errors() } else { stream };
+        let mut subscription = reading(&kinesis, &MemoryLeaseStore::new(), stream).await;
+        if is_yielded {
+            let error = item(&mut subscription).await.unwrap().unwrap_err();
+            assert!(matches!(error, KinesisError::Read { failures: 1, gave_up: false, .. }), "{error}");
+        }
+        assert_eq!(texts(&records(&mut subscription, 3).await), numbered(0..3));
+        assert_eq!(failure.hits(), 1);
+    }
 }
 
 // R10, L6

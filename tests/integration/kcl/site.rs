@@ -148,7 +148,7 @@ impl Site {
     /// The same, with an initial position.
     pub(crate) async fn handle_from(&mut self, position: KinesisPosition, records: usize) -> Handled {
         let rows = self.rows_of_the_kcl().await;
-        let mut subscription = self.subscribe(|stream| stream.initial_position(position)).await;
+        let mut subscription = self.subscribe(|stream| stream.initial_position(position).yield_handled_errors()).await;
         let handled = handle(&mut subscription, records).await;
         assert!(subscription.close().await.is_clean());
         assert_eq!(self.rows_of_the_kcl().await, rows, "rows that are no leases stay as they are");

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use kinesis_stream::{
-    Checkpoint, ExtendedSequenceNumber, LeaseKey, LeaseStore, StoreErrorKind, Take, Tolerant, Write, contract,
-    prelude::*,
+    Checkpoint, ExtendedSequenceNumber, LeaseKey, LeaseStore, StoreErrorKind, Take, Write, contract, prelude::*,
 };
 use kinesis_stream_support::Emulator;
 use tokio::{select, time::timeout};
@@ -141,7 +140,7 @@ async fn a_locked_row_fails_its_own_writes_alone_and_leaves_nothing_waiting() {
 }
 
 /// Commits the next record, and returns its payload.
-async fn next(records: &mut Tolerant) -> String {
+async fn next(records: &mut Subscription) -> String {
     let delivery = timeout(PATIENCE, records.next()).await.expect("a record comes").unwrap().unwrap();
     let payload = String::from_utf8(delivery.payload().to_vec()).unwrap();
     timeout(PATIENCE, delivery.commit()).await.expect("the commit ends").unwrap();

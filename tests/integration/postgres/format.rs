@@ -3,8 +3,8 @@
 use std::{fs, sync::Mutex, time::Duration};
 
 use kinesis_stream::{
-    Checkpoint, DeliveryStreamExt, ExtendedSequenceNumber, KinesisStream, Lease, LeaseKey, LeaseStore,
-    PostgresLeaseStore, PostgresSink, Renewal, Seen, StoreErrorKind, Take, Write, payload,
+    Checkpoint, DeliveryStreamExt, ExtendedSequenceNumber, Lease, LeaseKey, LeaseStore, PostgresLeaseStore,
+    PostgresSink, Renewal, Seen, StoreErrorKind, Take, Write, payload,
 };
 use tokio::time::timeout;
 
@@ -130,7 +130,7 @@ async fn each_kind_of_checkpoint_of_a_release_opens_with_every_column() {
 async fn resumed(site: Site, shards: Shards) -> Vec<RecordId> {
     let sink = PostgresSink::new(&url(), &format!("{}_positions", site.name)).unwrap();
     let (_server, broker) = fixed_stream::start(shards, site.store).await;
-    let records = broker.subscribe(sink.resume(KinesisStream::reliable("stream").stop_at_tip())).await.unwrap();
+    let records = broker.subscribe(sink.resume(fixed_stream::job())).await.unwrap();
     let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let written = Mutex::new(Vec::new());
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |_, rows| {
@@ -206,9 +206,11 @@ async fn a_lease_table_resumes_after_a_gone_parent_and_a_skipped_record() {
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn a_lease_table_keeps_its_first_start_and_its_acks_in_either_unit() {
-    let site = Site::new().await;
-    restore(&site, modes::RELEASE, "leases", "{table}").await;
-    modes::check(site.store).await;
+    for mode in modes::MODES {
+        let site = Site::new().await;
+        restore(&site, modes::RELEASE, "leases", "{table}").await;
+        modes::check(site.store, mode).await;
+    }
 }
 
 // H7, Z1

@@ -14,7 +14,7 @@ use tokio::{
 use tokio_postgres::{Client, Transaction};
 
 use super::{PATIENCE, connect_to, url};
-use crate::wire::{eventually, quick, reading};
+use crate::wire::{eventually, hiding, reading};
 
 pub(super) const STREAM: &str = "numbers";
 
@@ -76,7 +76,7 @@ impl Job {
     /// A single attempt, so that any failure that is charged to a record makes a dead letter.
     pub(super) fn stream(&self, name: &str) -> KinesisStream {
         let letters = Arc::clone(&self.letters);
-        let stream = quick(name).max_attempts(1).lease_ttl(Duration::from_secs(10));
+        let stream = hiding(name).max_attempts(1).lease_ttl(Duration::from_secs(10));
         stream.dead_letter_with(move |letter| {
             let payload = String::from_utf8_lossy(letter.record().payload()).into_owned();
             letters.lock().unwrap().push((payload, letter.reason().to_owned()));

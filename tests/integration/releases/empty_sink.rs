@@ -3,10 +3,9 @@
 use std::{collections::BTreeMap, convert::Infallible, fs, future::ready};
 
 use futures::future::join_all;
-use kinesis_stream::{EmbeddedLeaseStore, KinesisStream, LeaseStore, SinkPosition};
+use kinesis_stream::{EmbeddedLeaseStore, LeaseStore, SinkPosition};
 
 use super::{
-    STREAM,
     fixed_stream::{self, Shards},
     items, json,
     sinks::{RecordId, delivered},
@@ -29,7 +28,7 @@ fn records_from(first: u64) -> Vec<RecordId> {
 
 async fn resumed(store: impl LeaseStore, sink: Option<Positions>) -> Vec<RecordId> {
     let (_server, broker) = fixed_stream::start(Shards::Uneven, store).await;
-    let mut stream = KinesisStream::reliable(STREAM).stop_at_tip().ack_on_drop();
+    let mut stream = fixed_stream::job().ack_on_drop();
     if let Some(positions) = sink {
         stream = stream.resume_from(move |shard, _| ready(Ok::<_, Infallible>(positions.get(shard.as_str()).cloned())));
     }

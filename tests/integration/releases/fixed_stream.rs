@@ -8,7 +8,9 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
-use kinesis_stream::{ConnectedKinesisBroker, KinesisBroker, KinesisError, LeaseStore, WireFormat};
+use kinesis_stream::{
+    ConnectedKinesisBroker, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, LeaseStore, WireFormat,
+};
 use kinesis_stream_support::{Op, Server};
 use serde_json::{Value, json};
 
@@ -118,6 +120,16 @@ impl Shards {
         let last = first.saturating_add(span);
         json!({ "StartingHashKey": first.to_string(), "EndingHashKey": last.to_string() })
     }
+}
+
+/// A bounded read that yields every error. It starts at `latest`, as the consumers of the fixtures did.
+pub(crate) fn job() -> KinesisStream {
+    job_of(STREAM)
+}
+
+/// As [`job`], for another stream.
+pub(super) fn job_of(name: &str) -> KinesisStream {
+    KinesisStream::reliable(name).initial_position(KinesisPosition::latest()).stop_at_tip().yield_handled_errors()
 }
 
 /// The payload of a record is `[SHARD, RECORD]`.

@@ -12,12 +12,12 @@ use std::{
 
 use aws_smithy_types::base64;
 use futures::future::join_all;
-use kinesis_stream::{EmbeddedLeaseStore, KinesisStream, LeaseStore, SinkPosition};
+use kinesis_stream::{EmbeddedLeaseStore, LeaseStore, SinkPosition};
 use kinesis_stream_support::Op;
 use serde_json::{Value, json};
 
 use super::{
-    fixed_stream::{CREATED, Shards, arrival, described},
+    fixed_stream::{CREATED, Shards, arrival, described, job_of},
     items, json,
     marks::{Answer, NUMBER_PREFIX, RETENTION, delivered},
     shard,
@@ -123,8 +123,7 @@ fn record(shard: usize, number: u64) -> Value {
 pub(crate) async fn check(store: impl LeaseStore, file: &str) {
     let store: Arc<dyn LeaseStore> = Arc::new(store);
     let position = json::<BTreeMap<String, SinkPosition>>(RELEASE, "sink-positions.json").remove(file).unwrap();
-    let job = |name| KinesisStream::reliable(name).stop_at_tip();
-    let with_sink = job("once").resume_from(move |shard, _| {
+    let with_sink = job_of("once").resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>((shard.as_str() == position.shard().as_str()).then(|| position.clone())))
     });
     let all_of = |shards: Range<usize>| -> Vec<RecordId> {
@@ -132,12 +131,12 @@ pub(crate) async fn check(store: impl LeaseStore, file: &str) {
     };
     let next_day = RETENTION + 208;
     let consumers = [
-        ("twice", "twice", next_day, job("twice"), all_of(3..7)),
-        ("latest", "once", next_day, job("once"), all_of(1..3)),
-        ("job", "once", next_day, job("once"), all_of(1..3)),
-        ("acks", "once", next_day, job("once").remember_acks(), all_of(1..3)),
+        ("twice", "twice", next_day, job_of("twice"), all_of(3..7)),
+        ("latest", "once", next_day, job_of("once"), all_of(1..3)),
+        ("job", "once", next_day, job_of("once"), all_of(1..3)),
+        ("acks", "once", next_day, job_of("once").remember_acks(), all_of(1..3)),
         ("own", "once", next_day, with_sink, all_of(1..3)),
-        ("skipped", "once", 68, job("once").remember_acks(), vec![(0, 2), (0, 4), (0, 5), (0, 6)]),
+        ("skipped", "once", 68, job_of("once").remember_acks(), vec![(0, 2), (0, 4), (0, 5), (0, 6)]),
     ];
     let runs = consumers.map(|(consumer, name, minute, stream, expected)| {
         let now = Duration::from_secs(CREATED) + Duration::from_mins(minute);

@@ -145,7 +145,7 @@ pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
     let server = Server::start("marked-stream", Router::new().route("/", post(handler))).unwrap();
     let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.wire_format(WireFormat::Json).consumer(consumer).lease_store(store).connect().await.unwrap();
-    let records = broker.subscribe(stream.ack_on_drop()).await.unwrap();
+    let records = broker.subscribe(stream.ack_on_drop().yield_handled_errors()).await.unwrap();
     let payloads = records.map_ok(|record| *record.json::<T>().unwrap().payload()).try_collect();
     let payloads = timeout(PATIENCE, payloads).await.expect(consumer).expect(consumer);
     broker.shutdown().await;

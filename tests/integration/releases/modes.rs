@@ -1,7 +1,7 @@
 //! The leases of 0.1.10 keep the time of a first start without a sink, and list acks that were counted in whole records
 //! or in user records.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{convert::identity, fs, sync::Arc, time::Duration};
 
 use kinesis_stream::{EmbeddedLeaseStore, KinesisPosition, KinesisStream, LeaseStore};
 use serde_json::Value;
@@ -18,14 +18,20 @@ pub(crate) const RELEASE: &str = "24792f08";
 
 const MINUTE: u64 = 120;
 
-/// Runs each consumer on these leases.
-pub(crate) async fn check(store: impl LeaseStore) {
+/// What a consumer does with aggregates.
+type Mode = fn(KinesisStream) -> KinesisStream;
+
+/// Acks that were counted in whole records are valid in each of these.
+pub(crate) const MODES: [Mode; 2] = [identity, KinesisStream::refuse_aggregates];
+
+/// Runs each consumer on these leases, and `records` in this mode.
+pub(crate) async fn check(store: impl LeaseStore, mode: Mode) {
     let store: Arc<dyn LeaseStore> = Arc::new(store);
     let job = |name| KinesisStream::reliable(name).stop_at_tip();
     let unacked = [[0, 2], [0, 5], [0, 7], [0, 8], [1, 1]];
     let consumers = [
         ("began", job(STREAM).initial_position(KinesisPosition::latest()), [[0, 7], [0, 8], [1, 2], [1, 3], [1, 4]]),
-        ("records", job(STREAM).remember_acks(), unacked),
+        ("records", mode(job(STREAM)).remember_acks(), unacked),
         ("user-records", job(STREAM).remember_acks(), unacked),
     ];
     let now = Duration::from_secs(CREATED) + Duration::from_mins(MINUTE);
@@ -43,14 +49,18 @@ pub(crate) async fn check(store: impl LeaseStore) {
 // A17, R5
 #[tokio::test]
 async fn a_lease_file_keeps_its_first_start_and_its_acks_in_either_unit() {
-    let copy = unpacked(RELEASE, "leases.redb.gz");
-    check(EmbeddedLeaseStore::open(&copy).unwrap()).await;
-    fs::remove_file(copy).unwrap();
+    for mode in MODES {
+        let copy = unpacked(RELEASE, "leases.redb.gz");
+        check(EmbeddedLeaseStore::open(&copy).unwrap(), mode).await;
+        fs::remove_file(copy).unwrap();
+    }
 }
 
 // A17, R5
 #[tokio::test]
 async fn a_lease_table_keeps_its_first_start_and_its_acks_in_either_unit() {
-    let (_server, store) = table(items(RELEASE)).await;
-    check(store).await;
+    for mode in MODES {
+        let (_server, store) = table(items(RELEASE)).await;
+        check(store, mode).await;
+    }
 }

@@ -11,7 +11,7 @@ use kinesis_stream::{
 use tokio::time::timeout;
 
 use super::{
-    PATIENCE, STREAM, bucket_with,
+    PATIENCE, bucket_with,
     fixed_stream::{self, Shards},
     items, json, objects, stored, table, unpacked,
 };
@@ -34,7 +34,7 @@ pub(crate) const MISSING_BY_THE_MARKS: [RecordId; 5] = [(1, 7), (2, 4), (2, 5), 
 async fn resumed(store: impl LeaseStore, release: &str, shards: usize, file: &str) -> Vec<RecordId> {
     let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(release, "sink-positions.json").remove(file).unwrap();
     let (_server, broker) = fixed_stream::start(Shards::Open(shards), store).await;
-    let stream = KinesisStream::reliable(STREAM).stop_at_tip().ack_on_drop().resume_from(move |shard, _| {
+    let stream = fixed_stream::job().ack_on_drop().resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>(positions.iter().find(|position| *position.shard() == shard).cloned()))
     });
     delivered(broker, stream).await
@@ -82,7 +82,7 @@ pub(super) async fn archived(old: BTreeMap<String, Vec<u8>>, shards: Shards) -> 
     let bucket = bucket_with(&old).await;
     let (_server, broker) = fixed_stream::start(shards, MemoryLeaseStore::new()).await;
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
-    let records = broker.subscribe(archive.resume(KinesisStream::reliable(STREAM).stop_at_tip())).await.unwrap();
+    let records = broker.subscribe(archive.resume(fixed_stream::job())).await.unwrap();
     let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let writing = archive.write(records.decode_each(payload::json::<RecordId>), Files::new(JsonLines::plain));
     timeout(PATIENCE, writing).await.unwrap().unwrap();
@@ -109,7 +109,7 @@ async fn an_interrupted_archive_publishes_its_last_commit_and_keeps_its_hive_nam
     let bucket = bucket_with(&old).await;
     let (_server, broker) = fixed_stream::start(Shards::Open(2), MemoryLeaseStore::new()).await;
     let archive = Archive::new(Arc::clone(&bucket) as _, "archive");
-    let records = broker.subscribe(archive.resume(KinesisStream::reliable(STREAM).stop_at_tip())).await.unwrap();
+    let records = broker.subscribe(archive.resume(fixed_stream::job())).await.unwrap();
     let files = Files::new(JsonLines::plain).partition_by("city", |_| "München".to_owned()).daily("day");
     timeout(PATIENCE, archive.write(records.decode_each(payload::json::<RecordId>), files)).await.unwrap().unwrap();
 

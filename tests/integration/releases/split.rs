@@ -49,7 +49,7 @@ impl Start {
 
     /// Checks what is delivered with the leases from this file.
     pub(crate) async fn check(self, store: impl LeaseStore, file: &str) {
-        let stream = KinesisStream::reliable(STREAM).stop_at_tip().ack_on_drop();
+        let stream = fixed_stream::job().ack_on_drop();
         let (stream, expected) = match self {
             Self::Own => (stream.consumer("own"), missing()),
             Self::Tentative => (stream.consumer("tentative"), from([2, 2, 2, 2, 5, 5])),
@@ -151,7 +151,7 @@ pub(super) async fn committed(states: BTreeMap<String, String>, shards: Shards) 
     let tables = Arc::new(Mutex::new(Tables { states, rows: Vec::new() }));
     let sink = DatabaseSink::new(Database(Arc::clone(&tables)));
     let (_server, broker) = fixed_stream::start(shards, MemoryLeaseStore::new()).await;
-    let records = broker.subscribe(sink.resume(KinesisStream::reliable(STREAM).stop_at_tip())).await.unwrap();
+    let records = broker.subscribe(sink.resume(fixed_stream::job())).await.unwrap();
     let records = records.tolerant_with(move |error| shards.assert_expected(error));
     let writing = sink.write(records.decode_each(payload::json::<RecordId>), async |transaction, rows| {
         transaction.changed.rows.extend(rows.iter().map(|row| *row.payload()));

@@ -18,7 +18,7 @@ use crate::{
         log::Log,
         servers::Exclusive,
     },
-    wire::{eventually, quick},
+    wire::{eventually, hiding},
 };
 
 fn lettered(job: &Job) -> Vec<i64> {
@@ -99,7 +99,7 @@ async fn a_malformed_value_is_the_fault_of_its_record_and_no_error_quotes_it() {
     for (cast, code) in [("bigint", "22P02"), ("tsquery", "42601")] {
         let (job, log) = (Job::new(1, 0..10).await, Log::capture());
         let (sink, convert) = (job.sink(), format!("SELECT unnest($1)::{cast}::text"));
-        let records = job.subscribe(&sink, quick(STREAM).stop_at_tip()).await;
+        let records = job.subscribe(&sink, hiding(STREAM).stop_at_tip()).await;
         let written = sink.write(numbers(records), async |transaction, rows| {
             let texts: Vec<_> = rows.iter().map(|row| if *row.payload() == 7 { "a secret" } else { "1" }).collect();
             transaction.execute_typed(&convert, &[(&texts, Type::TEXT_ARRAY)]).await?;
@@ -195,7 +195,7 @@ async fn a_row_whose_parent_comes_later_uses_its_attempts() {
 
     // Without a limit of attempts and without dead letters, a row whose parent never comes still ends the write.
     job.publish(STREAM, 10..11).await;
-    let stream = quick(STREAM).retry_backoff(Duration::from_millis(10)..=Duration::from_millis(10));
+    let stream = hiding(STREAM).retry_backoff(Duration::from_millis(10)..=Duration::from_millis(10));
     let error = job.start(job.sink(), stream).await.ended().await.unwrap_err();
     assert!(matches!(error, KinesisError::AttemptsSpent { attempts: 5, .. }), "{error}");
 }

@@ -12,13 +12,13 @@ use crate::{
         job::{Job, STREAM, insert, numbers},
         log::Log,
     },
-    wire::{eventually, instance, quick, reading},
+    wire::{eventually, hiding, instance, quick, reading},
 };
 
 const FIRST_SHARD: &str = "shardId-000000000000";
 
 fn at_latest() -> KinesisStream {
-    quick(STREAM).initial_position(KinesisPosition::latest())
+    hiding(STREAM).initial_position(KinesisPosition::latest())
 }
 
 /// Runs a process without a lease store, until the table has the numbers up to the last of those that `arrive`.

@@ -7,8 +7,7 @@ use anyhow::{Context, ensure};
 use axum::http::Uri;
 use futures::{StreamExt, TryStreamExt, stream};
 use kinesis_stream::{
-    ConnectedKinesisBroker, DynamoDbLeaseStore, FanOut, KinesisBroker, KinesisPosition, KinesisStream, LeaseStore,
-    Outgoing,
+    ConnectedKinesisBroker, DynamoDbLeaseStore, FanOut, KinesisBroker, KinesisStream, LeaseStore, Outgoing,
 };
 use kinesis_stream_testing::unique;
 use tokio::{
@@ -51,7 +50,7 @@ pub(super) async fn publish_and_read(site: Site) -> anyhow::Result<String> {
     let puts = stream::iter(1..RECORDS).map(|n| publisher.publish(&*name, record(n)));
     puts.buffer_unordered(AT_ONCE).try_collect::<Vec<_>>().await?;
     let took = begun.elapsed().as_millis();
-    let polled = KinesisStream::reliable(&name);
+    let polled = KinesisStream::reliable(&name).yield_handled_errors();
     let pushed = polled.clone().consumer("pushed").fan_out(FanOut::registered("on-aws"));
     for descriptor in [polled, pushed] {
         let (mut subscription, mut read) = (broker.subscribe(descriptor).await?, BTreeSet::new());

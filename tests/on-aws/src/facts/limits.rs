@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use aws_sdk_kinesis::{error::ProvideErrorMetadata, primitives::Blob, types::PutRecordsRequestEntry};
 use futures::{StreamExt, TryStreamExt, stream};
-use kinesis_stream::{KinesisBroker, KinesisPosition, KinesisStream};
+use kinesis_stream::{KinesisBroker, KinesisStream};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::Site;

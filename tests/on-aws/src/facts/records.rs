@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use futures::TryStreamExt;
-use kinesis_stream::{KinesisBroker, KinesisPosition, KinesisStream};
+use kinesis_stream::{KinesisBroker, KinesisStream};
 
 use super::Site;
 
