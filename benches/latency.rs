@@ -182,10 +182,9 @@ impl Setup {
     /// A subscription, read by a separate task.
     async fn library(self: Arc<Self>, stream: KinesisStream, count: Count) -> Result<Consumer> {
         let broker = KinesisBroker::new().endpoint(self.emulator.endpoint()).test_credentials().connect().await?;
-        let subscription = broker.subscribe(stream).await?;
+        let mut records = broker.subscribe(stream.initial_position(KinesisPosition::latest())).await?;
         Ok(tokio::spawn(async move {
-            let stats = subscription.stats_handle();
-            let mut records = subscription;
+            let stats = records.stats_handle();
             let mut seen = Seen { count, ..Seen::default() };
             while let Some(Some(record)) = self.over.run_until_cancelled(records.next()).await {
                 let record = record?;

@@ -114,7 +114,8 @@ impl Site {
     }
 
     async fn run_library(&self) -> Result<()> {
-        let stream = KinesisStream::reliable(STREAM).poll_interval(20 * self.interval).renew_interval(self.interval);
+        let stream = KinesisStream::reliable(STREAM).initial_position(KinesisPosition::latest());
+        let stream = stream.poll_interval(20 * self.interval).renew_interval(self.interval);
         let mut fleet = Vec::new();
         for _ in 0..self.size.instances {
             let leases = store(self.meter.endpoint())?.create_if_missing();

@@ -127,7 +127,7 @@ impl Setup {
                 Ok(window)
             }
             Way::Library => {
-                let subscription = self.broker.subscribe(KinesisStream::reliable(STREAM).poll_interval(poll)).await?;
+                let subscription = self.broker.subscribe(at_tip(poll)).await?;
                 let window = Window::pass(&mut self.process, length).await?;
                 subscription.close().await;
                 Ok(window)
@@ -152,7 +152,7 @@ async fn start_all(options: &Options, latency: Duration) -> Result<()> {
     for _ in 0..options.rounds {
         let before = setup.process.tally()?;
         let (began, spent) = (Instant::now(), cpu_time()?);
-        let subscription = setup.broker.subscribe(KinesisStream::reliable(STREAM).poll_interval(poll)).await?;
+        let subscription = setup.broker.subscribe(at_tip(poll)).await?;
         let (wall, cpu) = (began.elapsed(), cpu_time()?.saturating_sub(spent));
         starts.push(Start { wall, cpu, before, after: setup.process.tally()? });
         subscription.close().await;
@@ -252,4 +252,9 @@ fn print_row(way: Way, poll: Duration, windows: &[Window], bare: &[Window]) {
 
 fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
+}
+
+/// The stream from its tip, where the bare loop starts too.
+fn at_tip(poll: Duration) -> KinesisStream {
+    KinesisStream::reliable(STREAM).initial_position(KinesisPosition::latest()).poll_interval(poll)
 }

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, hint::black_box, sync::Arc};
 
 use futures::stream::LocalBoxStream;
-use kinesis_stream::{SinkClaim, Tolerant, prelude::*};
+use kinesis_stream::{SinkClaim, prelude::*};
 use tokio::task::yield_now;
 
 use crate::{
@@ -20,7 +20,7 @@ const GROUP: usize = 500;
 /// A subscription whose shards have each read a page ahead.
 #[derive(Debug)]
 pub(crate) struct Shaped {
-    records: Tolerant,
+    records: Subscription,
     setup: Setup,
 }
 
@@ -44,7 +44,7 @@ impl Shaped {
 
     fn of(stream: KinesisStream, shards: usize) -> Self {
         let setup = Setup::new(kinesis(shards, 1000, 100));
-        let stream = stream.initial_position(KinesisPosition::horizon()).read_limit(1000);
+        let stream = stream.read_limit(1000);
         let records = setup.run(setup.broker.subscribe(stream)).expect("the stream exists");
         setup.run(rest());
         Self { records, setup }

@@ -78,8 +78,7 @@ where
 }
 
 /// One consumer that acknowledges each record.
-pub(crate) async fn ack(subscription: Subscription, records: u32) -> Result<u32> {
-    let mut deliveries = subscription;
+pub(crate) async fn ack(mut deliveries: Subscription, records: u32) -> Result<u32> {
     let mut read = 0;
     while read < records
         && let Some(delivery) = deliveries.try_next().await?

@@ -21,7 +21,7 @@ pub(crate) fn kinesis(shards: usize, records_per_page: usize, record_bytes: usiz
 /// A subscription that has delivered a page of each busy shard, and has read the next one.
 #[derive(Debug)]
 pub(crate) struct Reading {
-    deliveries: kinesis_stream::Tolerant,
+    deliveries: Subscription,
     setup: Setup,
 }
 

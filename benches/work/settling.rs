@@ -1,7 +1,7 @@
 //! Settling 10,000 deliveries of one shard, the default limit of records in flight.
 
 use futures::stream::iter;
-use kinesis_stream::{Batches, Tolerant, prelude::*};
+use kinesis_stream::{Batches, prelude::*};
 use kinesis_stream_support::canned::InProcess;
 
 use super::{
@@ -32,7 +32,7 @@ pub(crate) enum Order {
 /// A subscription to one shard.
 #[derive(Debug)]
 pub(crate) struct OneShard {
-    deliveries: Tolerant,
+    deliveries: Subscription,
     pub(super) setup: Setup,
 }
 

@@ -83,7 +83,7 @@ impl Connection {
                 .await
             }
             Self::Ruststream(broker) => {
-                let subscriber = broker.subscribe_stream(peer::KinesisStream::reliable(stream)).await?;
+                let subscriber = broker.subscribe_stream(peer::KinesisStream::new(stream)).await?;
                 tokio::spawn(consume(subscriber, all)).await?
             }
         }
