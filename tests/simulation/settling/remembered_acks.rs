@@ -364,22 +364,30 @@ fn guarded() -> KinesisStream {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
-    for (trouble, records, letters) in [("an outage", 1_000, 0), ("poison", 1_000, 100), ("a 503, then poison", 10, 1)]
-    {
+    // A job waits out an outage only for the grace period after the last of its records began to fail (B3).
+    for (trouble, is_job, records, letters) in [
+        ("a long outage", false, 1_000, 0),
+        ("a short outage", true, 1_000, 0),
+        ("poison", true, 1_000, 100),
+        ("a 503, then poison", true, 10, 1),
+    ] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", records);
         leave_gaps(&harness, remembering(), records, |index| index % 10 == 0).await;
         let call = async |delivery: &Delivery| {
             sleep(millis(20)).await;
             match trouble {
-                "an outage" => anyhow::ensure!(harness.millis() > 600_000, "down"),
+                "a long outage" => anyhow::ensure!(harness.millis() > 600_000, "down"),
+                "a short outage" => anyhow::ensure!(harness.millis() > 200_000, "down"),
                 "a 503, then poison" if harness.millis() < 2_000 => return Err(HandlerError::unavailable("503").into()),
                 _ => anyhow::ensure!(!name(delivery).ends_with('0'), "bad"),
             }
             Ok(())
         };
-        let job = harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(4, call);
-        tokio::time::timeout(seconds(900), job).await.expect(trouble).unwrap();
+        let stream = if is_job { guarded().stop_at_tip() } else { guarded() };
+        let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(900)));
+        subscription.handle(4, call).await.expect(trouble);
+        assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1), "{trouble}");
         assert_eq!(harness.kinesis.written().len(), letters, "{trouble}");
     }
 }
