@@ -258,7 +258,9 @@ impl<S, T, E> Batches<S, T, E> {
     /// [`resume_from`](crate::KinesisStream::resume_from), a batch ends at each change of key instead.
     ///
     /// The circuit breaker covers the whole subscription, so reporting a batch as `unavailable` delays all other keys.
-    /// If only the sink for that batch's key is down, nack the batch instead.
+    /// If only the sink for that batch's key is down, nack the batch instead, or return
+    /// [`BatchFailures::all`](crate::BatchFailures::all). Such failures never pause delivery, unless
+    /// [attempts are limited](crate::KinesisStream::max_attempts).
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;

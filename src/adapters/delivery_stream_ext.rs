@@ -104,10 +104,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Panics
     ///
-    /// With [`max_attempts`](crate::KinesisStream::max_attempts) and dead letters, a panic in `f` counts as a failed
-    /// attempt, as does a panic in the function of any other step of this library. Without these settings, the panic
-    /// propagates. It also propagates once ten records in a row have panicked and no later call succeeds for 15 s, as
-    /// happens after a lock is poisoned.
+    /// With [dead letters](crate::KinesisStream::dead_letter), a panic in `f` counts as a failed attempt, as does a
+    /// panic in the function of any other step of this library. Without them, the panic propagates. It also propagates
+    /// once ten records in a row have panicked and no later call succeeds for 15 s, as happens after a lock is poisoned.
     ///
     /// If a panic propagates, including a panic from an upstream step, the future nacks the unfinished items, closes
     /// the subscriptions as it does when the stream ends, and then panics too.

@@ -162,7 +162,7 @@ impl Acker {
         self.delivered.nack(Nack::Retry(None), NackReason::Nacked, RetryLocation::Subscription);
     }
 
-    /// Nacks the record with a custom redelivery delay. See [`Delivery::nack_after`](crate::Delivery::nack_after).
+    /// Postpones the record for `pause`. See [`Delivery::nack_after`](crate::Delivery::nack_after).
     pub fn nack_after(mut self, pause: Duration) {
         self.delivered.nack(Nack::Retry(Some(pause)), NackReason::Nacked, RetryLocation::Subscription);
     }

@@ -31,6 +31,7 @@ use crate::{
             breaker::{AttemptExemption, FailedAttempt},
             evidence::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
             nack::{Disposition, Nack, decide},
+            streak::FailureSymptom,
         },
         progress::{
             assignment::Assignment,
@@ -60,6 +61,7 @@ pub(super) struct DeliveredRecord {
     pub(super) backoff_kind: BackoffKind,
     /// Whether the next nack of this delivery is a failure of the record alone or of its whole batch.
     pub(super) failure_scope: FailureScope,
+    pub(super) sink_scope: SinkScope,
     /// The number of resequencers that the delivery has reached.
     pub(super) stage: ResequenceStage,
     /// The breaker's tick when the subscription delivered the record. A retry in place keeps this value, because it
@@ -88,6 +90,14 @@ pub(super) enum BackoffKind {
 pub(super) enum FailureScope {
     Record,
     Batch,
+}
+
+/// Which records share the sink of a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SinkScope {
+    Subscription,
+    /// Perhaps only those with the same key of `group_by`.
+    Group,
 }
 
 /// Where a record waits for its next attempt.
@@ -132,6 +142,7 @@ impl DeliveredRecord {
             is_regrouped: false,
             backoff_kind: BackoffKind::Fixed,
             failure_scope: FailureScope::Record,
+            sink_scope: SinkScope::Subscription,
             stage: ResequenceStage::DELIVERED,
             delivered_at: handle.state.context.breaker.current_tick(),
             handle,
@@ -397,11 +408,18 @@ impl DeliveredRecord {
         reason: &NackReason,
         location: RetryLocation,
     ) -> Option<Duration> {
-        let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, .. } = self;
+        let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, sink_scope, .. } =
+            self;
         let (context, settings) = (&shard.context, &shard.context.settings);
         let (symptom, delay) = (nack.symptom()?, settings.retries.backoff(*attempts));
         // A postponement says nothing about the sink.
         if nack.requested_delay().is_some() {
+            return None;
+        }
+        // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
+        // still do, because only the pause keeps an outage of all groups from making dead letters.
+        let has_attempt_limit = settings.retries.max_attempts.is_some_and(|limit| limit < u32::MAX);
+        if *sink_scope == SinkScope::Group && symptom == FailureSymptom::Error && !has_attempt_limit {
             return None;
         }
         // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so

@@ -15,7 +15,7 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
-        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
+        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SinkScope, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -57,7 +57,7 @@ use crate::{
 /// | [`ack()`](Self::ack) | done; the checkpoint is stored later |
 /// | [`nack()`](Self::nack) | not done; redeliver after a backoff |
 /// | [`nack_because(reason)`](Self::nack_because) | like `nack()`; a dead letter or an error states the reason |
-/// | [`nack_after(pause)`](Self::nack_after) | like `nack()`, with the given delay |
+/// | [`nack_after(pause)`](Self::nack_after) | not yet; redeliver after the given delay, and use no attempt |
 /// | [`unavailable(reason)`](Self::unavailable) | the sink is down: the attempt does not count, and delivery pauses |
 /// | [`reject(reason)`](Self::reject) | can never succeed: a dead letter or an error, without another attempt |
 /// | drop | determined by [`on_drop`](crate::KinesisStream::on_drop); like `nack()` by default |
@@ -689,6 +689,11 @@ impl<T> Delivery<T> {
     /// Marks the delivery as taken out of shard order, which limits the position that a sink may store for its batch.
     pub(crate) fn mark_regrouped(&mut self) {
         self.acker.delivered.is_regrouped = true;
+    }
+
+    /// Marks the delivery as part of a batch of `group_by`, whose failure may concern its group alone (B3).
+    pub(crate) fn mark_in_group(&mut self) {
+        self.acker.delivered.sink_scope = SinkScope::Group;
     }
 
     /// Nacks a record that no handler has received. The delivery does not count as an attempt.

@@ -525,7 +525,8 @@ impl KinesisStream {
     /// An outage of your sink begins when your code reports it with [`unavailable`](crate::Delivery::unavailable), or
     /// when ten different records fail with no success in between. Only probes are then delivered, at least every 4 s:
     /// up to 64 failed or new records, in rotation. A successful probe ends the outage. Records that still fail
-    /// afterwards are poison records, and use up their attempts.
+    /// afterwards are poison records, and use up their attempts. If attempts are unlimited, nacks of the batches of
+    /// [`group_by`](crate::Batches::group_by) start no outage, so that one group does not pause the others.
     ///
     /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
     /// until one of two things happens: the same function succeeds in a call that started after the record's first
@@ -603,11 +604,10 @@ impl KinesisStream {
     /// returns `Ok`. The same record may be passed twice, so make the write idempotent. `docs/failures.md` has a recipe
     /// for a table.
     ///
-    /// If a call fails or times out after 30 s, the stream yields [`KinesisError::DeadLetterFunction`], and the library
-    /// retries indefinitely, with a backoff that doubles from 1 s to 1 min. To discard a dead letter, return `Ok`. With
-    /// [`max_attempts`](Self::max_attempts), a panic counts as such a failure. Without `max_attempts`, or for the tenth
-    /// record in a row, a panic ends the subscription with [`KinesisError::Interrupted`], and leaves the record
-    /// unsettled.
+    /// If a call fails, panics or times out after 30 s, the library reports [`KinesisError::DeadLetterFunction`] and
+    /// retries indefinitely, with a backoff that doubles from 1 s to 1 min. To discard a dead letter, return `Ok`. A
+    /// panic for the tenth record in a row ends the subscription with [`KinesisError::Interrupted`], and leaves the
+    /// record unsettled.
     ///
     /// # Cancel safety
     ///

@@ -409,7 +409,7 @@ impl<T> Batch<T> {
         self.into_iter().for_each(|delivery| delivery.unavailable(&reason));
     }
 
-    /// Nacks all deliveries and redelivers them after `pause`, as [`Delivery::nack_after`] does.
+    /// Postpones all deliveries for `pause`, as [`Delivery::nack_after`] does.
     pub fn nack_after(mut self, pause: Duration) {
         report_batch_nack(&mut self.deliveries, &NackReason::Nacked);
         self.into_iter().for_each(|delivery| delivery.nack_after(pause));

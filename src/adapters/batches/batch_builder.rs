@@ -168,6 +168,7 @@ impl<T> BatchBuilder<T> {
         };
         if key.is_some() && delivery.stage() != ResequenceStage::SINK {
             delivery.mark_regrouped();
+            delivery.mark_in_group();
         }
         let closed_other = self.select_batch(&delivery, key, 1, weight);
         self.waiting[self.last_index].buffered.push(delivery);

@@ -180,8 +180,6 @@ mod tests {
             (retry, 4, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (retry, 3, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (retry_after, 2, true, [after(90), RETRIED, RETRIED]),
-            (retry_after, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
-            (retry_after, 3, false, [YieldInError, GIVEN_UP, GIVEN_UP]),
             (Nack::TimedOut, 2, true, [after(2), RETRIED, RETRIED]),
             (Nack::Panicked, 3, true, [DeadLetter, GIVEN_UP, DeadLetter]),
             (Nack::Unavailable, 2, true, [after(2), RETRIED, RETRIED]),

@@ -29,7 +29,7 @@ pub(crate) struct PanickedCall<'a> {
 enum PanicAction {
     /// Treat the panic as a failed attempt.
     FailCall,
-    /// Rethrow the panic, because without `max_attempts` and dead letters the record could never be given up.
+    /// Rethrow the panic, because without dead letters the record could never be given up.
     RethrowUnconfigured,
     /// Rethrow the panic, because the process is broken and only a restart can help.
     RethrowBroken,
@@ -38,7 +38,7 @@ enum PanicAction {
 /// Decides whether a panic only fails its call or is rethrown. It only fails the call if the record can eventually
 /// become a dead letter, and the function does not panic for every record.
 fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> PanicAction {
-    if retries.max_attempts.is_none() || !retries.has_dead_letters() {
+    if !retries.has_dead_letters() {
         PanicAction::RethrowUnconfigured
     } else if panics_for_every_record {
         PanicAction::RethrowBroken
@@ -59,7 +59,7 @@ fn panic_reason(panic: &PanicPayload) -> NackReason {
 ///
 /// # Panics
 ///
-/// Rethrows the panic if `max_attempts` or dead letters are not configured, or if the function panics for every record.
+/// Rethrows the panic if dead letters are not configured, or if the function panics for every record.
 #[cold]
 pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>, panic: PanicPayload) -> NackReason {
     let (action, reason) =
@@ -71,7 +71,7 @@ pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>
     let message = match action {
         PanicAction::FailCall => "a function panicked: its call has failed, and is repeated as after an error",
         PanicAction::RethrowUnconfigured => {
-            "a function panicked, and the panic goes on: set `max_attempts` and `dead_letter`, so that a panic costs \
+            "a function panicked, and the panic goes on: set `dead_letter`, so that a panic costs \
              only its record"
         }
         PanicAction::RethrowBroken => {
@@ -101,17 +101,13 @@ mod tests {
     #[test]
     fn a_panic_is_a_failed_call_only_if_its_record_can_be_given_up_and_the_process_works() {
         let table = [
-            (Some(5), true, false, PanicAction::FailCall),
-            (Some(5), true, true, PanicAction::RethrowBroken),
-            (Some(5), false, false, PanicAction::RethrowUnconfigured),
-            (None, true, false, PanicAction::RethrowUnconfigured),
+            (true, false, PanicAction::FailCall),
+            (true, true, PanicAction::RethrowBroken),
+            (false, false, PanicAction::RethrowUnconfigured),
         ];
-        for row @ (max_attempts, has_dead_letters, is_broken, expected) in table {
-            let retries = RetrySettings {
-                max_attempts,
-                dead_letter: has_dead_letters.then(|| "dead".into()),
-                ..RetrySettings::default()
-            };
+        for row @ (has_dead_letters, is_broken, expected) in table {
+            let retries =
+                RetrySettings { dead_letter: has_dead_letters.then(|| "dead".into()), ..RetrySettings::default() };
             assert_eq!(panic_action(&retries, is_broken), expected, "{row:?}");
         }
     }

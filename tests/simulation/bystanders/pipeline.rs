@@ -20,7 +20,7 @@ use crate::{
     archive::{Archive, Files},
     database::recovery::FaultKind,
     simulation::{
-        model::harness::{horizon, millis, seconds},
+        model::harness::{millis, reliable, seconds},
         positions::exactly_once::sink::Sink as Database,
     },
 };
@@ -41,13 +41,13 @@ pub(super) fn run(world: Arc<World>) -> LocalBoxFuture<'static, Result<(), Kines
         };
         let write_batch = async |batch: Arc<Batch>| world.write(batch.iter().map(Row::of).collect()).await;
         match world.scene.sink {
-            Sink::Handle(n) => flow(world, horizon()).await.handle(n, write).await,
-            Sink::HandleWithTimeout(n) => flow(world, horizon()).await.handle(n, write).timeout(seconds(5)).await,
-            Sink::HandleInKeyOrder(n) => flow(world, horizon()).await.handle(n, write).in_key_order().await,
-            Sink::BufferByKey(n) => flow(world, horizon()).await.buffer_by_key(n, settle).try_collect().await,
-            Sink::BufferByShard(n) => flow(world, horizon()).await.buffer_by_shard(n, settle).try_collect().await,
+            Sink::Handle(n) => flow(world, reliable()).await.handle(n, write).await,
+            Sink::HandleWithTimeout(n) => flow(world, reliable()).await.handle(n, write).timeout(seconds(5)).await,
+            Sink::HandleInKeyOrder(n) => flow(world, reliable()).await.handle(n, write).in_key_order().await,
+            Sink::BufferByKey(n) => flow(world, reliable()).await.buffer_by_key(n, settle).try_collect().await,
+            Sink::BufferByShard(n) => flow(world, reliable()).await.buffer_by_shard(n, settle).try_collect().await,
             Sink::Process { n, size } if world.scene.steps.is_empty() => {
-                subscribe(world, horizon()).await.batches_by_shard(size)?.process(n, write_batch).await
+                subscribe(world, reliable()).await.batches_by_shard(size)?.process(n, write_batch).await
             }
             Sink::Process { n, size } => batches(world, size).await.process(n, write_batch).await,
             Sink::InOrder { n, size } => batches(world, size).await.process(n, write_batch).in_order().await,
@@ -55,7 +55,7 @@ pub(super) fn run(world: Arc<World>) -> LocalBoxFuture<'static, Result<(), Kines
             Sink::Archive(memory) => {
                 let archive = Archive::new(Arc::new(Bucket::new(world)), "");
                 let files = Files::new(Rows::default).max_wait(millis(500)).max_total_bytes(memory);
-                archive.write(flow(world, archive.resume(horizon())).await, files).await
+                archive.write(flow(world, archive.resume(reliable())).await, files).await
             }
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn run(world: Arc<World>) -> LocalBoxFuture<'static, Result<(), Kines
 
 async fn database(world: &Arc<World>, size: usize) -> Result<(), KinesisError> {
     let sink = DatabaseSink::new(Database::default()).batch_size(size)?;
-    let items = flow(world, sink.resume(horizon())).await;
+    let items = flow(world, sink.resume(reliable())).await;
     let world = Arc::clone(world);
     let written = sink.write(items, async move |_, items| {
         world
@@ -82,7 +82,7 @@ async fn subscribe(world: &World, stream: KinesisStream) -> Subscription {
 }
 
 async fn batches(world: &Arc<World>, size: usize) -> Batches<Flow> {
-    flow(world, horizon()).await.batches(size).unwrap()
+    flow(world, reliable()).await.batches(size).unwrap()
 }
 
 /// A subscription with the steps of the scene.

@@ -13,6 +13,9 @@ use super::{
 /// How much later than in the control a healthy record may be written, in milliseconds.
 const MOST_DELAY: u64 = 3_000;
 
+/// Ten failures in a row look like an outage. A healthy record then waits for a probe of new records (B3).
+const PROBE_DELAY: u64 = 8_000;
+
 /// The slots of a step. B10 says how many it takes for one troubled shard, and for two.
 fn draw_slots(rng: &mut Rng, troubled: usize) -> usize {
     *rng.pick(if troubled == 1 { &[2, 4, 8, 32] } else { &[16, 20, 32, 64] })
@@ -98,11 +101,13 @@ fn failure(seed: u64) -> Option<String> {
         let shard = *shard..*shard + 1;
         run.written(shard.clone()) * 10 < control.written(shard) * 9
     };
+    let has_failures = scene.troubled.iter().any(|(_, trouble)| matches!(trouble.calls, Calls::FailAfter(_)));
+    let most_delay = if has_failures { PROBE_DELAY } else { MOST_DELAY };
     let violation = if control.latency(100) > 4_000 {
         format!("a record of the control takes {} ms", control.latency(100))
     } else if let Some(shard) = run.healthy().find(is_deprived) {
         format!("shard {shard} loses more than 10 % of its rate")
-    } else if run.latency(100) > control.latency(100) + MOST_DELAY {
+    } else if run.latency(100) > control.latency(100) + most_delay {
         format!("a healthy record takes {} ms, and {} ms in the control", run.latency(100), control.latency(100))
     } else if run.seen.longest_lookup > 2 * scene.lookup_time {
         format!("a lookup is frozen for {} ms", run.seen.longest_lookup)

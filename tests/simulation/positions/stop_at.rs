@@ -26,7 +26,7 @@ fn at(seconds: i64) -> KinesisPosition {
 async fn replay(harness: &Harness, consumer: &str, stream: KinesisStream) -> (Vec<String>, Vec<String>) {
     let subscription = harness.instance(consumer).subscribe(stream.consumer(consumer)).await;
     let (closer, mut names) = (subscription.closer(), Vec::new());
-    let mut records = subscription;
+    let mut records = subscription.tolerant_with(|_| ());
     while let Some(record) = records.try_next().await.unwrap() {
         names.push(name(&record).to_owned());
         record.ack();

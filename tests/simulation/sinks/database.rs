@@ -174,7 +174,7 @@ impl Database {
             Err(error) if shape == Shape::Whole => Ok(BatchFailures::all(error)),
             other => other.map(BatchFailures::from),
         };
-        let from = from;
+        let from = from.tolerant_with(|_| ());
         let ended = match shape {
             Shape::Concurrent => from.try_for_each_concurrent(64, one).await,
             Shape::ByKey => from.buffer_by_key(64, one).try_collect().await,

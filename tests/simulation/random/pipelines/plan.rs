@@ -340,7 +340,9 @@ impl Plan {
                 Split(_) | Filter | Buffered { .. } | ChunksTimeout(_) | Resequence | Tee(_) | Channel(_)
             ),
         };
-        let is_undisturbed = self.obstruction.is_none() && self.panics.is_none();
+        // Later records overtake a refused aggregate, whose keys are unknown.
+        let is_undisturbed =
+            self.obstruction.is_none() && self.panics.is_none() && !self.has(Setting::RefuseAggregates);
         (is_undisturbed && self.steps.iter().all(keeps_order)).then_some(relaying)
     }
 

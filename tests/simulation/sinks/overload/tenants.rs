@@ -3,11 +3,12 @@
 use std::sync::Mutex;
 
 use futures::future::join;
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{Service, TOO_MANY, backlog};
 use crate::{
-    BatchFailures, DeliveryStreamExt,
+    BatchFailures, DeliveryStreamExt, KinesisStream,
     simulation::{
         model::{
             harness::{Harness, horizon, millis, reliable, seconds},
@@ -41,45 +42,55 @@ async fn batches_within_the_burst_of_a_tenant_get_through_and_delay_no_other_ten
     assert!(*lock(&others_done_at) < 2_000);
 }
 
-/// Feeds `process` 100 records a second for two minutes. Of every ten, `failing` belong to a tenant whose calls fail
-/// after `call` milliseconds, for the first 90 s. Returns how late the latest record of another tenant is written.
-async fn worst_delay_of_the_others(failing: u64, call: u64) -> u128 {
+/// Feeds `process` 100 records a second for two minutes, batched by tenant. One record in `others_every` belongs to a
+/// healthy tenant, and the rest to one that is down for the first 90 s. Checks that every record is written. Returns how
+/// late the healthy tenant's records are at worst, in milliseconds, and whether delivery was paused.
+async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128, bool) {
     let harness = Harness::new(&["a"]);
-    let stream = reliable().dead_letter("dead").max_attempts(u32::MAX);
     let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(200)));
-    let tenant = move |item: &Item| (index(item) as u64 % 10 + 1).saturating_sub(failing);
+    let stats = records.stats_handle();
+    let is_healthy = move |item: &Item| (index(item) + 1).is_multiple_of(others_every);
     let (worst, written) = (Mutex::new(0), Mutex::new(0));
-    let batches = items(records).batches(100).unwrap().keep_read_limit().group_by(10, tenant);
+    let batches = items(records).batches(100).unwrap().keep_read_limit().group_by(2, is_healthy);
     let process = batches.process(8, async |batch| {
         let first = &batch.deliveries()[0];
-        if tenant(first) == 0 && harness.millis() < 90_000 {
-            sleep(millis(call)).await;
-            return Ok(BatchFailures::all("connection refused"));
-        }
-        sleep(millis(40)).await;
-        if tenant(first) != 0 {
+        if is_healthy(first) {
             let mut worst = lock(&worst);
             *worst = (harness.millis() - index(first) as u128 / 10 * 100).max(*worst);
+        } else if harness.millis() < 90_000 {
+            return Ok(BatchFailures::all("connection refused"));
         }
         *lock(&written) += batch.len();
         anyhow::Ok(BatchFailures::none())
     });
     let produce = async {
+        let mut was_paused = false;
         for _ in 0..1_200 {
             harness.kinesis.put("a", 10);
             sleep(millis(100)).await;
+            was_paused |= stats.snapshot().sink_failure.is_some_and(|failure| failure.is_paused);
         }
+        was_paused
     };
-    join(process.into_future(), produce).await.0.unwrap();
+    let (result, was_paused) = join(process.into_future(), produce).await;
+    result.unwrap();
     assert_eq!((*lock(&written), harness.kinesis.written().len()), (12_000, 0));
-    *lock(&worst)
+    (*lock(&worst), was_paused)
 }
 
+// B3, B10
 #[tokio::test(start_paused = true)]
-async fn a_tenant_that_is_down_hardly_delays_the_others() {
-    let control = worst_delay_of_the_others(0, 0).await;
-    for (failing, call) in [(1, 1), (5, 1), (9, 1), (1, 500), (5, 500), (9, 500), (1, 2_000), (5, 2_000), (9, 2_000)] {
-        let delay = worst_delay_of_the_others(failing, call).await;
-        println!("TENANT {failing} {call}: {delay} (control {control})");
+async fn a_tenant_that_is_down_delays_no_other_however_few_records_they_have() {
+    for others_every in sampled(2, [1_000, 2, 100]) {
+        for stream in [reliable(), reliable().dead_letter("dead").max_attempts(u32::MAX)] {
+            let (delay, was_paused) = with_a_tenant_down(stream, others_every).await;
+            assert!(delay < 1_500 && !was_paused, "one in {others_every}: {delay} ms, paused: {was_paused}");
+        }
     }
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn with_limited_attempts_an_outage_of_all_groups_pauses_and_makes_no_dead_letter() {
+    assert!(with_a_tenant_down(reliable().dead_letter("dead"), usize::MAX).await.1);
 }

@@ -42,19 +42,16 @@ async fn only_handle_without_max_attempts_draws_its_pauses_and_only_from_the_thi
         (Program::Process, horizon(), usual, usual),
     ];
     for (program, stream, shortest, longest) in table {
-        // Every other record succeeds, so that the failures are no outage.
-        let service = Service {
-            is_reported: false,
-            ..Service::refusing(|name, _| name[1..].parse::<u32>().unwrap().is_multiple_of(2))
-        };
-        run_for(17, service.run(program, items(backlog(1, 60).instance("me").subscribe(stream).await))).await;
+        // A tenth failing record would start an outage.
+        let service = Service { is_reported: false, ..Service::refusing(|_, _| true) };
+        run_for(17, service.run(program, items(backlog(1, 9).instance("me").subscribe(stream).await))).await;
         for nth in 0..4 {
-            let calls = (0..30).map(|index| service.calls_for(&format!("a{}", 2 * index)));
+            let calls = (0..9).map(|index| service.calls_for(&format!("a{index}")));
             let mut pauses: Vec<_> = calls.map(|calls| calls[nth + 1] - calls[nth]).collect();
             pauses.sort_unstable();
             // A call and the filling of a batch take a few milliseconds more.
-            assert!(shortest[nth] <= pauses[0] && pauses[29] <= longest[nth] + 60, "{program:?}: {pauses:?}");
-            assert!(pauses[29] - pauses[0] >= (longest[nth] - shortest[nth]) / 2, "{program:?}: {pauses:?}");
+            assert!(shortest[nth] <= pauses[0] && pauses[8] <= longest[nth] + 60, "{program:?}: {pauses:?}");
+            assert!(pauses[8] - pauses[0] >= (longest[nth] - shortest[nth]) / 2, "{program:?}: {pauses:?}");
         }
     }
 }
