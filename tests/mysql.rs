@@ -137,7 +137,9 @@ impl Site {
     ) -> std::result::Result<(), KinesisError> {
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
-        let stream = KinesisStream::reliable("numbers").stop_at_tip();
+        // The usual grace of two minutes would hide that a failure was charged to a record (B3).
+        let pause = Duration::from_millis(1);
+        let stream = KinesisStream::reliable("numbers").retry_backoff(pause..=pause).stop_at_tip();
         let dead_letters = Arc::clone(&self.dead_letters);
         let stream = stream.patience(Duration::from_secs(5)).max_attempts(1).dead_letter_with(move |_| {
             dead_letters.fetch_add(1, Relaxed);

@@ -73,7 +73,7 @@ impl Job {
         PostgresSink::new(url, &format!("{}_positions", self.table)).unwrap()
     }
 
-    /// A single attempt, so that any failure that is charged to a record makes a dead letter.
+    /// A single attempt, so that a failure that is charged to a record makes a dead letter.
     pub(super) fn stream(&self, name: &str) -> KinesisStream {
         let letters = Arc::clone(&self.letters);
         let stream = hiding(name).max_attempts(1).lease_ttl(Duration::from_secs(10));
@@ -120,7 +120,9 @@ impl Job {
         sink: PostgresSink,
         insert: impl AsyncFnOnce(&Transaction<'_>, &[Number]) -> anyhow::Result<()> + Clone + Send,
     ) -> Result<(), KinesisError> {
-        let records = self.subscribe(&sink, self.stream(STREAM).stop_at_tip()).await;
+        // The usual grace of two minutes would hide that a failure was charged to a record (B3).
+        let pause = Duration::from_millis(1);
+        let records = self.subscribe(&sink, self.stream(STREAM).retry_backoff(pause..=pause).stop_at_tip()).await;
         let closer = records.closer();
         let written = timeout(PATIENCE, sink.write(numbers(records), insert)).await.expect("the write ends");
         closer.close().await;
