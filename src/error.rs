@@ -322,7 +322,8 @@ pub enum KinesisError {
     /// The error does not settle the record. The next start delivers the record again, and if your program ignores the
     /// error, the shard stalls.
     #[error(
-        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. The next start delivers the record again",
+        "stream {}, shard {}, sequence number {}: {} attempt {attempts}: {}; {}. The next start delivers the record \
+         again",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
         crate::util::redacted::redact_values(reason),

@@ -184,7 +184,7 @@ impl PostgresSink {
     /// Sets [`resume_from`](KinesisStream::resume_from), so that each shard resumes after its last transaction and its
     /// previous owner is fenced. Subscribe to the result. One sink may resume several streams.
     ///
-    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can fix
+    /// While a claim fails, the subscription reports [`KinesisError::Resume`] and retries. If only an operator can fix
     /// the failure, the error becomes [`Lasting`](KinesisError::Lasting) after the
     /// [`patience`](KinesisStream::patience).
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {

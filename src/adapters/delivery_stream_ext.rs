@@ -106,7 +106,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// With [dead letters](crate::KinesisStream::dead_letter), a panic in `f` counts as a failed attempt, as does a
     /// panic in the function of any other step of this library. Without them, the panic propagates. It also propagates
-    /// once ten records in a row have panicked and no later call succeeds for 15 s, as happens after a lock is poisoned.
+    /// once ten records in a row have panicked and no later call succeeds for 15 s, as happens after a lock is
+    /// poisoned.
     ///
     /// If a panic propagates, including a panic from an upstream step, the future nacks the unfinished items, closes
     /// the subscriptions as it does when the stream ends, and then panics too.

@@ -71,7 +71,7 @@ impl Archive {
     /// Sets [`resume_from`](KinesisStream::resume_from) on `stream`, so that each shard resumes after its last commit
     /// and its previous owner is fenced. Subscribe to the returned stream.
     ///
-    /// The subscription yields [`KinesisError::Resume`] and retries while the store fails or ignores conditional puts,
+    /// The subscription reports [`KinesisError::Resume`] and retries while the store fails or ignores conditional puts,
     /// or while the prefix holds an archive of another stream or from a newer release. If a claim or a commit fails in
     /// a way that only an operator can fix, such as denied access, the failure also becomes [`KinesisError::Lasting`].
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {

@@ -118,7 +118,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     /// transaction and its previous owner is fenced. Subscribe to the returned stream. One sink may resume several
     /// streams.
     ///
-    /// While a claim fails, the subscription yields [`KinesisError::Resume`] and retries. If only an operator can fix
+    /// While a claim fails, the subscription reports [`KinesisError::Resume`] and retries. If only an operator can fix
     /// the failure, it becomes [`Lasting`](KinesisError::Lasting) once the [`patience`](KinesisStream::patience) has
     /// elapsed.
     pub fn resume(&self, stream: impl Into<KinesisStream>) -> KinesisStream {

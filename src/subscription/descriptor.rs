@@ -240,7 +240,7 @@ impl KinesisStream {
     ///   position, even across restarts and hand-overs.
     ///
     /// `claim` may be called again with the same epoch, and its future may be dropped. If it fails, or does not return
-    /// within 30 s, the stream yields [`KinesisError::Resume`], and the library retries with a backoff that doubles
+    /// within 30 s, the library reports [`KinesisError::Resume`], and retries with a backoff that doubles
     /// from 1 s to 30 s. [`start_at`](Self::start_at) would override the sink's position, so `subscribe` rejects the
     /// combination.
     pub fn resume_from<F, Fut, C, E>(mut self, claim: F) -> Self
@@ -345,7 +345,8 @@ impl KinesisStream {
 
     /// Yields the errors that the library handles itself: those of the classes
     /// [`Transient`](crate::ErrorClass::Transient), such as a failed read, and [`Loss`](crate::ErrorClass::Loss). Off
-    /// by default: they are only logged, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
+    /// by default: they are only logged, and counted in
+    /// [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
     ///
     /// The stream continues after such an error, but a `try_` pipeline ends at it. To watch these errors without that,
     /// use [`tolerant_with`](crate::Subscription::tolerant_with), which hides them even with this setting.
@@ -484,7 +485,8 @@ impl KinesisStream {
     /// ```
     /// # use std::time::Duration;
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::reliable("quakes").retry_backoff(Duration::from_millis(200)..=Duration::from_secs(10));
+    /// let backoff = Duration::from_millis(200)..=Duration::from_secs(10);
+    /// let quakes = KinesisStream::reliable("quakes").retry_backoff(backoff);
     /// # let _ = quakes;
     /// ```
     pub fn retry_backoff(mut self, pauses: RangeInclusive<Duration>) -> Self {
@@ -571,8 +573,8 @@ impl KinesisStream {
     ///
     /// A background task writes the dead letters, whether or not you poll the subscription, and settles a record only
     /// after its dead letter is written. Until then, the record holds back the checkpoint and the end of its shard; the
-    /// shard's other records continue, up to [`max_in_flight`](Self::max_in_flight). If a write fails, the subscription
-    /// yields [`KinesisError::DeadLetter`]. The library retries with a backoff that doubles from 1 s to 1 min, or that
+    /// shard's other records continue, up to [`max_in_flight`](Self::max_in_flight). If a write fails, the library
+    /// reports [`KinesisError::DeadLetter`], and retries with a backoff that doubles from 1 s to 1 min, or that
     /// starts at 1 min if the dead-letter stream does not exist or denies the write. If the added metadata makes a dead
     /// letter too large for its stream, it is written [without the payload](DeadLetter::has_payload).
     ///
@@ -924,8 +926,9 @@ impl KinesisStream {
     /// ```
     /// # use std::time::Duration;
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes =
-    ///     KinesisStream::reliable("quakes").renew_interval(Duration::from_secs(15)).lease_ttl(Duration::from_secs(45));
+    /// let quakes = KinesisStream::reliable("quakes")
+    ///     .renew_interval(Duration::from_secs(15))
+    ///     .lease_ttl(Duration::from_secs(45));
     /// # let _ = quakes;
     /// ```
     pub fn renew_interval(mut self, interval: Duration) -> Self {

@@ -22,7 +22,7 @@ use futures::StreamExt;
 use kinesis_stream::{ConnectedKinesisBroker, prelude::*};
 use kinesis_stream_support::canned::Canned;
 use ruststream::{Broker, IncomingMessage, Subscriber};
-use ruststream_kinesis as peer;
+use ruststream_kinesis::{self as peer, KinesisStream as PeerStream};
 
 use crate::{
     cost::{Result, clients, config},
@@ -83,7 +83,7 @@ impl Connection {
                 .await
             }
             Self::Ruststream(broker) => {
-                let subscriber = broker.subscribe_stream(peer::KinesisStream::new(stream)).await?;
+                let subscriber = broker.subscribe_stream(PeerStream::new(stream)).await?;
                 tokio::spawn(consume(subscriber, all)).await?
             }
         }

@@ -269,6 +269,7 @@ where
         let filled = self.buffer.poll_fill(self.source.as_mut(), register_row, yield_point, cx);
         if self.buffer.has_failed() && self.failed_at.is_none() {
             *self.failed_at = Some(Instant::now());
+            self.buffer.input.close_behind_channel();
         }
         filled
     }

@@ -217,6 +217,14 @@ impl StepInput {
         self.drain_policy.progress_timeout(DrainWait::Batches { is_bounded }, drain, false)
     }
 
+    /// Closes the subscriptions behind a channel after the input has yielded an error. Otherwise the task that feeds
+    /// the channel would outlive the step, until its next item.
+    pub(crate) fn close_behind_channel(&self) {
+        for source in self.sources.iter().filter(|source| !source.is_polled && source.context.lifecycle.is_running()) {
+            source.context.close_because(&CloseCause::InputFailed);
+        }
+    }
+
     /// Logs a warning that the step has cancelled its calls, through the most recently discovered subscription.
     pub(crate) fn warn_of_cancelled_calls(&self) {
         if let Some(source) = self.sources.last() {

@@ -10,8 +10,6 @@
 //! | kill and pause several workers at random | [`Crew`], [`Storm`], [`Trial`] |
 //! | read what a sink holds | [`ArchiveReader`], [`Tables`] |
 //! | watch a subscription, measure memory | [`Monitor`], [`soak`] |
-//!
-//! `.ci/build-released-examples` compiles this module with the library of the last release.
 
 #![expect(clippy::missing_errors_doc, reason = "every error ends the program, which prints it")]
 

@@ -43,8 +43,8 @@ async fn batches_within_the_burst_of_a_tenant_get_through_and_delay_no_other_ten
 }
 
 /// Feeds `process` 100 records a second for two minutes, batched by tenant. One record in `others_every` belongs to a
-/// healthy tenant, and the rest to one that is down for the first 90 s. Checks that every record is written. Returns how
-/// late the healthy tenant's records are at worst, in milliseconds, and whether delivery was paused.
+/// healthy tenant, and the rest to one that is down for the first 90 s. Checks that every record is written. Returns
+/// how late the healthy tenant's records are at worst, in milliseconds, and whether delivery was paused.
 async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128, bool) {
     let harness = Harness::new(&["a"]);
     let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(200)));
