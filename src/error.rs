@@ -373,7 +373,8 @@ pub enum KinesisError {
     /// The service no longer accepts a checkpoint's position, because the record is older than the retention period or
     /// belongs to another shard. Reading restarts at the oldest available record, and the records in between are lost.
     ///
-    /// A [bounded read](crate::KinesisStream::stop_at) without `start_at` yields this error last, and only if all its
+    /// With [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors), a
+    /// [bounded read](crate::KinesisStream::stop_at) without `start_at` yields this error last, and only if all its
     /// records are settled.
     #[error(
         "stream {stream}, shard {shard}: the checkpoint {checkpoint} no longer points to an available record; reading \

@@ -111,7 +111,7 @@ pub struct Lease {
     ///
     /// Instances that are configured with a shorter time to live also wait this long.
     pub ttl: Option<Duration>,
-    /// The last mark that [`LeaseStore::renew_with`] stored for an idle or repositioned shard. `None` by default.
+    /// The last mark that [`LeaseStore::renew_with`] stored. `None` by default.
     pub quiet: Option<QuietMark>,
     /// The shard's smoothed throughput in bytes per second, counted as 1 KiB per record if that gives a higher value.
     ///

@@ -259,8 +259,8 @@ impl<S, T, E> Batches<S, T, E> {
     ///
     /// The circuit breaker covers the whole subscription, so reporting a batch as `unavailable` delays all other keys.
     /// If only the sink for that batch's key is down, nack the batch instead, or return
-    /// [`BatchFailures::all`](crate::BatchFailures::all). Such failures never pause delivery, unless
-    /// [attempts are limited](crate::KinesisStream::max_attempts).
+    /// [`BatchFailures::all`](crate::BatchFailures::all). Such failures pause delivery only once ten keys have
+    /// failed in a row, unless [attempts are limited](crate::KinesisStream::max_attempts).
     ///
     /// ```
     /// # use kinesis_stream::prelude::*;

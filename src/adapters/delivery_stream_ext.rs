@@ -90,8 +90,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Errors
     ///
-    /// - The first error of the stream. Without [dead letters](crate::KinesisStream::dead_letter), a record that is
-    ///   rejected or exhausts its attempts causes such an error. That record is delivered again after a restart.
+    /// - The first error of the stream that the library does not handle itself, even with
+    ///   [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors). Without
+    ///   [dead letters](crate::KinesisStream::dead_letter), a record that is rejected or exhausts its attempts causes
+    ///   such an error. That record is delivered again after a restart.
     /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
     /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///

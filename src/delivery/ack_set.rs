@@ -134,6 +134,7 @@ impl ShardRange {
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
             shard.update_counts(|counts| counts.given_back += records as u64);
             let attempt = FailedAttempt {
+                group: None,
                 function: UserFunction::ManuallySettlingCode(ResequenceStage::SINK),
                 symptom: FailureSymptom::Error,
                 records: records as u64,

@@ -19,7 +19,7 @@ use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{NackReason, step_retry_delay},
+        redelivery::{MAX_REDELIVERY_DELAY, NackReason, step_retry_delay},
     },
     delivery::{
         part_outcomes::{FailedPart, PartOutcomes},
@@ -61,7 +61,8 @@ pub(super) struct DeliveredRecord {
     pub(super) backoff_kind: BackoffKind,
     /// Whether the next nack of this delivery is a failure of the record alone or of its whole batch.
     pub(super) failure_scope: FailureScope,
-    pub(super) sink_scope: SinkScope,
+    /// The hash of the key by which `group_by` has batched the delivery.
+    pub(super) group: Option<u32>,
     /// The number of resequencers that the delivery has reached.
     pub(super) stage: ResequenceStage,
     /// The breaker's tick when the subscription delivered the record. A retry in place keeps this value, because it
@@ -90,14 +91,6 @@ pub(super) enum BackoffKind {
 pub(super) enum FailureScope {
     Record,
     Batch,
-}
-
-/// Which records share the sink of a delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SinkScope {
-    Subscription,
-    /// Perhaps only those with the same key of `group_by`.
-    Group,
 }
 
 /// Where a record waits for its next attempt.
@@ -142,7 +135,7 @@ impl DeliveredRecord {
             is_regrouped: false,
             backoff_kind: BackoffKind::Fixed,
             failure_scope: FailureScope::Record,
-            sink_scope: SinkScope::Subscription,
+            group: None,
             stage: ResequenceStage::DELIVERED,
             delivered_at: handle.state.context.breaker.current_tick(),
             handle,
@@ -408,18 +401,11 @@ impl DeliveredRecord {
         reason: &NackReason,
         location: RetryLocation,
     ) -> Option<Duration> {
-        let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, sink_scope, .. } =
-            self;
+        let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, group, .. } = self;
         let (context, settings) = (&shard.context, &shard.context.settings);
         let (symptom, delay) = (nack.symptom()?, settings.retries.backoff(*attempts));
         // A postponement says nothing about the sink.
         if nack.requested_delay().is_some() {
-            return None;
-        }
-        // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
-        // still do, because only the pause keeps an outage of all groups from making dead letters.
-        let has_attempt_limit = settings.retries.max_attempts.is_some_and(|limit| limit < u32::MAX);
-        if *sink_scope == SinkScope::Group && symptom == FailureSymptom::Error && !has_attempt_limit {
             return None;
         }
         // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
@@ -435,7 +421,11 @@ impl DeliveredRecord {
         // An outage exempts a record that keeps its shard or a bounded read from ending only for a grace period (B3).
         // This needs `max_attempts`: without a limit, counting the attempts would only lengthen the backoff.
         let blocks_end = settings.retries.max_attempts.is_some() && shard.is_ending();
+        // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
+        // still do, because only the pause keeps an outage of all groups from making dead letters.
+        let has_attempt_limit = settings.retries.max_attempts.is_some_and(|limit| limit < u32::MAX);
         let mut attempt = FailedAttempt {
+            group: group.filter(|_| symptom == FailureSymptom::Error && !has_attempt_limit),
             function,
             symptom,
             records: 1,
@@ -606,9 +596,13 @@ impl Drop for SplitRecord {
         let whole = &mut self.whole;
         whole.history = outcomes.history;
         SettlementNotifier::adopt_parts(&mut whole.settlement, outcomes.settlements);
-        let Some(FailedPart { attempts, nack, decided, reason }) = outcomes.worst_failure else {
+        let Some(FailedPart { attempts, nack, mut decided, reason }) = outcomes.worst_failure else {
             return whole.settle(*self.is_written.get_mut());
         };
+        // A counted attempt outranks a postponement, but must not bring the postponed part back early.
+        if let (Disposition::Redeliver(delay), Some(requested)) = (&mut decided, outcomes.requested_delay) {
+            *delay = requested.min(MAX_REDELIVERY_DELAY).max(*delay);
+        }
         whole.attempts = attempts;
         whole.forward_nack(nack, decided, reason);
     }

@@ -1,5 +1,7 @@
 //! Collects the outcomes of a split record's parts (A9). The logic is pure.
 
+use std::time::Duration;
+
 use crate::{
     config::redelivery::NackReason,
     delivery::part_stages::PartStages,
@@ -44,6 +46,8 @@ impl FailedPart {
 pub(super) struct PartOutcomes {
     /// The most severe failure among the parts, or `None` if no part has failed.
     pub(super) worst_failure: Option<FailedPart>,
+    /// The longest delay that any part has requested.
+    pub(super) requested_delay: Option<Duration>,
     pub(super) history: Option<FailureHistory>,
     /// Among the parts that a step retries in place, the history of the part whose failure most recently counted
     /// towards an outage.
@@ -61,6 +65,7 @@ impl PartOutcomes {
     /// whole record has an outcome.
     pub(super) fn add_failure(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
         self.settlements.extend(settlement);
+        self.requested_delay = self.requested_delay.max(part.nack.requested_delay());
         if self.worst_failure.as_ref().is_none_or(|worst| part.severity() > worst.severity()) {
             self.worst_failure = Some(part);
         }

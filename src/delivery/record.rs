@@ -15,7 +15,7 @@ use crate::{
     dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
-        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SinkScope, SplitRecord},
+        delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
         shard_handle::ShardHandle,
@@ -692,8 +692,8 @@ impl<T> Delivery<T> {
     }
 
     /// Marks the delivery as part of a batch of `group_by`, whose failure may concern its group alone (B3).
-    pub(crate) fn mark_in_group(&mut self) {
-        self.acker.delivered.sink_scope = SinkScope::Group;
+    pub(crate) fn mark_in_group(&mut self, group: u32) {
+        self.acker.delivered.group = Some(group);
     }
 
     /// Nacks a record that no handler has received. The delivery does not count as an attempt.

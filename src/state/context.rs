@@ -392,7 +392,8 @@ impl SubscriptionContext {
     /// (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // Ignore a very short run of failures: a batch reports its failures before its successes.
-        let lasting_failure = self.breaker.sink_failure(false).filter(|failure| failure.lasted >= SAME_CALL_WINDOW);
+        let lasting_failure =
+            self.breaker.sink_failure(false).filter(|failure| failure.is_paused && failure.lasted >= SAME_CALL_WINDOW);
         let Some(failure) = lasting_failure else { return };
         if !self.lifecycle.is_running() {
             return;

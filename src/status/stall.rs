@@ -128,12 +128,14 @@ pub(crate) struct LastFailure {
     pub(crate) repeated_for: Option<Duration>,
     /// Whether the record failed together with its whole batch.
     pub(crate) is_in_batch: bool,
+    /// Whether the record was only ever postponed with `nack_after`.
+    pub(crate) is_postponed: bool,
 }
 
 impl LastFailure {
     /// Creates a failure that has not repeated, and that did not affect a whole batch.
     pub(crate) fn single(reason: NackReason) -> Self {
-        Self { reason, repeated_for: None, is_in_batch: false }
+        Self { reason, repeated_for: None, is_in_batch: false, is_postponed: false }
     }
 }
 
@@ -295,6 +297,8 @@ impl fmt::Display for StallAssessment {
             write!(f, "the record is retried until any record succeeds. {INFERRED_OUTAGE_ADVICE}")
         } else if outage == Some(OutageKind::Declared) {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
+        } else if self.keeps_failing() && self.record.failure.as_ref().is_some_and(|failure| failure.is_postponed) {
+            f.write_str("the record keeps being postponed with `nack_after`, and holds back the checkpoint meanwhile")
         } else if self.keeps_failing() && is_in_batch {
             write!(f, "the record keeps failing. Fix the cause that the error names. {BATCH_FAILURE_ADVICE}")
         } else if self.keeps_failing() {

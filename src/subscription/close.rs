@@ -9,8 +9,8 @@ use crate::{state::context::SubscriptionContext, types::close_report::CloseRepor
 ///
 /// ```no_run
 /// # use kinesis_stream::prelude::*;
-/// # async fn example(quakes: Subscription) -> Result<(), KinesisError> {
-/// let (closer, mut quakes) = (quakes.closer(), quakes);
+/// # async fn example(mut quakes: Subscription) -> Result<(), KinesisError> {
+/// let closer = quakes.closer();
 /// // Borrow the stream: dropping it would release its leases while the last handlers are still running.
 /// (&mut quakes).take(1_000).try_for_each_concurrent(64, async |quake| Ok(quake.ack())).await?;
 /// // Also returns the report if the subscription is already closed.

@@ -527,8 +527,8 @@ impl KinesisStream {
     /// An outage of your sink begins when your code reports it with [`unavailable`](crate::Delivery::unavailable), or
     /// when ten different records fail with no success in between. Only probes are then delivered, at least every 4 s:
     /// up to 64 failed or new records, in rotation. A successful probe ends the outage. Records that still fail
-    /// afterwards are poison records, and use up their attempts. If attempts are unlimited, nacks of the batches of
-    /// [`group_by`](crate::Batches::group_by) start no outage, so that one group does not pause the others.
+    /// afterwards are poison records, and use up their attempts. If attempts are unlimited, all nacks for one key of
+    /// [`group_by`](crate::Batches::group_by) count as one record, so that one key does not pause the others.
     ///
     /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
     /// until one of two things happens: the same function succeeds in a call that started after the record's first

@@ -17,8 +17,7 @@ use crate::types::record::Record;
 /// use kinesis_stream::{DeadLetter, prelude::*};
 ///
 /// /// Republishes the records that timed out to their original streams.
-/// async fn redrive(letters: Subscription, publisher: Publisher) -> Result<(), KinesisError> {
-///     let mut letters = letters;
+/// async fn redrive(mut letters: Subscription, publisher: Publisher) -> Result<(), KinesisError> {
 ///     while let Some(delivery) = letters.try_next().await? {
 ///         match DeadLetter::try_from(&delivery) {
 ///             Ok(letter) if letter.reason().contains("timed out") => {

@@ -80,7 +80,7 @@ async fn a_punctual_daily_sink_with_leases_in_memory_ends_well() {
     let database = MemoryDatabase::default();
     for (day, rows) in [(0, 12), (1, 288), (2, 288)] {
         let broker = shard.connect(HOUR + day * DAY, MemoryLeaseStore::new()).await;
-        assert_eq!(write(broker, &database, service::job()).await, (Done, rows));
+        assert_eq!(write(broker, &database, job()).await, (Done, rows));
     }
 }
 

@@ -166,9 +166,9 @@ impl<T> BatchBuilder<T> {
                 return false;
             }
         };
-        if key.is_some() && delivery.stage() != ResequenceStage::SINK {
+        if let Some([hash, _]) = key.filter(|_| delivery.stage() != ResequenceStage::SINK) {
             delivery.mark_regrouped();
-            delivery.mark_in_group();
+            delivery.mark_in_group((hash >> 32) as u32);
         }
         let closed_other = self.select_batch(&delivery, key, 1, weight);
         self.waiting[self.last_index].buffered.push(delivery);

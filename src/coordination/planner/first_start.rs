@@ -37,8 +37,9 @@ impl FirstStart {
     ///
     /// Returns `FirstStart::ThisSubscription` if no row has a checkpoint, so that this start is the first, and
     /// `FirstStart::Unknown` if the consumer has started before but no row still holds the time.
-    pub(super) fn from_rows(rows: &[&Lease]) -> Self {
-        if rows.iter().all(|row| row.checkpoint.is_none()) {
+    pub(super) fn from_rows(rows: &[&Lease], has_unreadable_rows: bool) -> Self {
+        // An unreadable row may have a checkpoint.
+        if !has_unreadable_rows && rows.iter().all(|row| row.checkpoint.is_none()) {
             return Self::ThisSubscription;
         }
         let mut times = Vec::new();
@@ -108,7 +109,9 @@ mod tests {
                 row.with_checkpoint(Checkpoint::parse(checkpoint)).with_quiet(Some((*mark).into()))
             };
             let rows: Vec<Lease> = texts.iter().map(row).collect();
-            assert_eq!(FirstStart::from_rows(&Vec::from_iter(&rows)), expected, "{texts:?}");
+            assert_eq!(FirstStart::from_rows(&Vec::from_iter(&rows), false), expected, "{texts:?}");
+            let expected = if expected == FirstStart::ThisSubscription { FirstStart::Unknown } else { expected };
+            assert_eq!(FirstStart::from_rows(&Vec::from_iter(&rows), true), expected, "{texts:?}");
         }
     }
 

@@ -141,7 +141,7 @@ impl StreamState {
         if let Some(own_time) = self.start.relative_time()
             && !settings.resumes_from_sink()
         {
-            let first_start = FirstStart::from_rows(&rows).as_of(own_time);
+            let first_start = FirstStart::from_rows(&rows, !table.unreadable.is_empty()).as_of(own_time);
             self.start = match first_start {
                 FirstStart::ThisSubscription => self.start.clone(),
                 FirstStart::At(time) | FirstStart::Unfinished(time) => self.start.clone().after_first_start(Some(time)),

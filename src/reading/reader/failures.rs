@@ -1,6 +1,9 @@
 //! Handles a reader's failed calls, and checkpoints that have expired or are refused.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
 
 use tokio::time::{Duration, Instant, timeout};
 
@@ -202,22 +205,39 @@ impl ShardReader {
         self.checkpoint_loss = CheckpointLoss::Unreported(Box::new(lost));
     }
 
-    /// Sends a pending `CheckpointLost` error to the subscription. The read loop calls this before each read, and
-    /// usually no error is pending.
+    /// Sends a pending `CheckpointLost` error to the subscription, once the lease row or the sink has a new position. A
+    /// program that exits on the error then makes progress at its next start. The read loop calls this before each
+    /// read, and usually no error is pending.
     ///
-    /// First waits for up to one `renew_interval` until the lease row has the new position, so that a program that
-    /// exits on the error makes progress at its next start. If only the sink is durable, a bounded read waits until it
-    /// has read a record instead.
+    /// The wait for the lease row is limited to one `renew_interval`.
     pub(super) async fn report_loss(&mut self) {
         let CheckpointLoss::Unreported(lost) = &self.checkpoint_loss else { return };
         if !self.is_only_sink_durable() {
             let restart_stored = self.shard.wait_restart_stored(self.opening.generation);
             _ = timeout(self.context.settings.renew_interval, restart_stored).await;
-        } else if self.context.settings.yields_loss_last() && !self.resumes_at_record() {
+        } else if !self.context.settings.yields_loss_last() {
+            return self.report_loss_after_progress();
+        } else if !self.resumes_at_record() {
             return;
         }
         self.context.events.push_error(Some(self.shard.id.clone()), KinesisError::clone(lost));
         self.checkpoint_loss = CheckpointLoss::Reported;
+    }
+
+    /// Spawns a task that sends the pending `CheckpointLost` error once the next record is settled, so that the sink
+    /// has a later position. The error is not yielded if the subscription has ended by then.
+    fn report_loss_after_progress(&mut self) {
+        let CheckpointLoss::Unreported(lost) = mem::replace(&mut self.checkpoint_loss, CheckpointLoss::Reported) else {
+            return;
+        };
+        let shard = Arc::clone(&self.shard);
+        let next = shard.next_record_id(self.opening.generation);
+        tokio::spawn(async move {
+            if let Some(next) = next {
+                shard.wait_settled_through(next).await;
+            }
+            shard.context.events.push_error(Some(shard.id.clone()), *lost);
+        });
     }
 
     /// Returns whether the reader is still at the record that `start_at` or `initial_position` names. If that record
@@ -284,6 +304,10 @@ impl ShardReader {
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
+                // A daily job that runs on time gets here on every run, so its end must not wait for this error.
+                if has_no_history {
+                    self.report_loss_after_progress();
+                }
                 return false;
             }
         }

@@ -35,6 +35,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) symptom: FailureSymptom,
     /// The number of records that failed: 1, or all records of an `AckSet`.
     pub(crate) records: u64,
+    /// The record's group, if all failures of that group count as one towards an outage (B3).
+    pub(crate) group: Option<u32>,
     /// Whether the previous owner's remembered acks list this record as unsettled (A17). The good records around it
     /// were skipped, so its failure does not count towards an outage.
     pub(crate) is_inherited_unsettled: bool,
@@ -161,6 +163,7 @@ impl Breaker {
             function,
             symptom,
             records,
+            group,
             is_inherited_unsettled,
             sibling_history,
             is_last_attempt,
@@ -202,7 +205,9 @@ impl Breaker {
         if is_inherited_unsettled && !is_counted {
             streak.grew_at = now;
         }
-        streak.record_failure(symptom, if is_counted || is_inherited_unsettled { 0 } else { records }, reason, now);
+        let new_records = if is_counted || is_inherited_unsettled { 0 } else { records };
+        streak.record_failure(symptom, new_records, reason, now);
+        streak.count_towards_outage(new_records, group);
         streak.open_if_due(tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {
@@ -382,6 +387,7 @@ mod tests {
         function: UserFunction::ManuallySettlingCode(ResequenceStage::DELIVERED),
         symptom: FailureSymptom::Error,
         records: 1,
+        group: None,
         is_inherited_unsettled: false,
         sibling_history: None,
         is_last_attempt: false,

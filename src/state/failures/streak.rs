@@ -1,6 +1,8 @@
 //! Tracks the failures of one function between two of its successes, and decides whether they indicate an outage (B2,
 //! B3, A15). The logic is pure: callers pass the time in.
 
+use std::collections::BTreeSet;
+
 use tokio::time::{Duration, Instant};
 
 use crate::{
@@ -40,6 +42,9 @@ pub(super) struct FunctionFailureStreak {
     pub(super) since: Instant,
     /// The number of different records that have failed, excluding inherited unsettled records (A17).
     records: u64,
+    /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
+    ungrouped: u64,
+    groups: BTreeSet<u32>,
     /// When a record last failed for the first time, or when skipping remembered acks last kept new records from being
     /// tried. The grace period starts here.
     pub(super) grew_at: Instant,
@@ -69,6 +74,8 @@ impl FunctionFailureStreak {
             first_failure,
             since: now,
             records: 0,
+            ungrouped: 0,
+            groups: BTreeSet::new(),
             grew_at: now,
             grace_period,
             panics: 0,
@@ -109,11 +116,21 @@ impl FunctionFailureStreak {
         }
     }
 
+    /// Counts `new_records` that have failed for the first time in this streak. All records of a `group` count as one.
+    pub(super) fn count_towards_outage(&mut self, new_records: u64, group: Option<u32>) {
+        match group {
+            None => self.ungrouped += new_records,
+            Some(group) if new_records > 0 && !self.is_open() => _ = self.groups.insert(group),
+            Some(_) => {}
+        }
+    }
+
     /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
     ///
-    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records have failed in any way.
+    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records or groups have failed.
     pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
-        if self.last_symptom == FailureSymptom::Unavailable || self.has_many_records() {
+        let failed = self.ungrouped + self.groups.len() as u64;
+        if self.last_symptom == FailureSymptom::Unavailable || failed >= MIN_OUTAGE_RECORDS {
             self.opened.get_or_insert((tick, now));
         }
     }
@@ -179,15 +196,16 @@ impl FunctionFailureStreak {
 
     /// Describes the streak as a [`SinkFailure`] if it is attributed to the sink, and returns `None` otherwise.
     ///
-    /// The sink is held responsible if the breaker is open, or if a last attempt was exempted and records are still in
-    /// flight (`has_unsettled`). With no records in flight, the streak is reported only for `FAILURE_RETENTION` after
-    /// its last failure.
+    /// The sink is held responsible if the breaker is open, if many records have failed over more than a single call,
+    /// or if a last attempt was exempted and records are still in flight (`has_unsettled`). With no records in flight,
+    /// the streak is reported only for `FAILURE_RETENTION` after its last failure.
     pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
         if !has_unsettled && now - self.failed_at >= FAILURE_RETENTION {
             return None;
         }
         let is_paused = self.is_open();
-        (is_paused || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
+        let fails_every_record = self.has_many_records() && self.failed_at - self.since >= SAME_CALL_WINDOW;
+        (is_paused || fails_every_record || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
             is_paused,

@@ -147,6 +147,21 @@ impl Shard {
         next.filter(|next| next.generation() == generation)
     }
 
+    /// Waits until this record and all earlier records are settled, or until its generation has ended. The reader uses
+    /// this to delay a loss error until the shard has made progress.
+    pub(crate) async fn wait_settled_through(&self, record_id: RecordId) {
+        loop {
+            // Every lease renewal triggers this notification, so the condition is checked periodically.
+            let changed = self.wait_for_change();
+            if self.with_lock(|inner| {
+                inner.current_term(record_id.generation()).is_none() || inner.tracker.covers(record_id)
+            }) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Records that a read found no record up to the tip, which advances the time-based watermarks (B8). `time` is the
     /// Kinesis time of the read, in Unix milliseconds.
     pub(crate) fn on_idle_read(&self, generation: u64, time: i64) {

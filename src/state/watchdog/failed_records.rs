@@ -109,7 +109,17 @@ impl AttemptHistory {
     }
 
     fn last_failure(&self, repeated_for: Option<Duration>) -> LastFailure {
-        LastFailure { reason: self.reason.clone(), repeated_for, is_in_batch: self.is_in_batch }
+        LastFailure {
+            reason: self.reason.clone(),
+            repeated_for,
+            is_in_batch: self.is_in_batch,
+            is_postponed: self.is_postponed(),
+        }
+    }
+
+    /// Returns whether every attempt has ended in `nack_after`.
+    fn is_postponed(&self) -> bool {
+        self.attempts > 0 && self.deferrals == self.attempts
     }
 
     /// Returns whether the record has failed repeatedly and is still being retried.
@@ -315,9 +325,9 @@ impl FailedRecords {
         }
     }
 
-    /// Returns whether any open record has failed.
+    /// Returns whether any open record has failed, rather than been postponed.
     pub(crate) fn any_open(&self, tracker: &Tracker) -> bool {
-        self.open.keys().any(|(record_id, _)| tracker.is_open(*record_id))
+        self.open.iter().any(|((record_id, _), history)| !history.is_postponed() && tracker.is_open(*record_id))
     }
 
     /// Returns the first open record that has failed repeatedly and is still being retried.

@@ -146,3 +146,20 @@ async fn an_instance_with_a_spoilt_row_still_takes_over_from_one_that_dies() {
     assert_eq!(harness.owner(other).await, "one");
     drop(first);
 }
+
+// E6, R5
+#[tokio::test(start_paused = true)]
+async fn a_start_that_can_read_no_row_does_not_take_itself_for_the_first() {
+    let table = SpoilableTable::<MemoryLeaseStore>::default();
+    let harness = Harness::on(&["a"], table.clone());
+    harness.instance("first").subscribe(latest()).await.close().await;
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 2);
+    sleep(seconds(60)).await;
+    table.spoilt().spoil("a");
+    let stream = reliable().initial_position(KinesisPosition::latest());
+    let mut subscription = harness.instance("second").subscribe(stream).await;
+    sleep(seconds(10)).await;
+    table.spoilt().mend_all();
+    assert_eq!(names(&within(&mut subscription, seconds(60)).await), ["b0", "b1"]);
+}

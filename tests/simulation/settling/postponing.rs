@@ -168,3 +168,35 @@ async fn max_age_ends_the_postponements() {
     assert!(within(&mut subscription, seconds(200)).await.is_empty());
     assert_eq!((dead_letters(&harness), &*harness.checkpoint("a").await), (vec!["a0#0".to_owned()], "after a0"));
 }
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn a_part_that_fails_does_not_bring_a_postponed_part_back_early() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
+    for part in next(&mut subscription).await.split(|_| [true, false]) {
+        if *part.payload() { part.nack_after(seconds(60)) } else { part.nack() }
+    }
+    assert!(within(&mut subscription, seconds(59)).await.is_empty());
+    assert_eq!((next(&mut subscription).await.attempt(), harness.millis() / 1_000), (2, 60));
+}
+
+// A7, L10
+#[tokio::test(start_paused = true)]
+async fn neither_the_health_nor_a_close_calls_a_postponed_record_failed() {
+    for is_postponed in [true, false] {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.kinesis.put("a", 1);
+        let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
+        for _ in 0..4 {
+            let record = next(&mut subscription).await;
+            if is_postponed { record.nack_after(seconds(10)) } else { record.nack() }
+        }
+        sleep(seconds(30)).await;
+        let health = subscription.stats().health().to_string();
+        assert!(health.contains(if is_postponed { "keeps being postponed" } else { "keeps failing" }), "{health}");
+        subscription.close().await;
+        assert_eq!(logs.with("a failed record is left").is_empty(), is_postponed);
+    }
+}

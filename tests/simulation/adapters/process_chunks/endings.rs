@@ -118,6 +118,9 @@ async fn a_record_whose_error_ends_the_pipeline_is_delivered_at_the_next_start()
         }
         let result = to_end(table.write(rows, None)).await;
         assert!(matches!(result, Err(KinesisError::AttemptsSpent { .. })), "{result:?}");
+        // On a quiet stream, the task that feeds the channel does not notice that the receiver is gone.
+        sleep(seconds(5)).await;
+        assert!(harness.row("a").await.unwrap().owner.is_none(), "behind a channel: {is_behind_channel}");
         closer.close().await;
         assert_eq!(name(&next(&mut subscribe(&harness, horizon()).await).await), "a5");
     }

@@ -283,7 +283,8 @@ async fn a_sink_gets_on_after_a_loss_with_or_without_a_lease_store() {
     assert_eq!(shard.run(stream.clone(), 10).await, (kept, 0));
 
     let mut subscription = shard.harness.instance("me").subscribe_in_memory(stream, &MemoryLeaseStore::new()).await;
-    assert_eq!(read(&mut subscription, 10).await, (kept, 1));
+    next(&mut subscription).await.ack();
+    assert_eq!(read(&mut subscription, 10).await, (kept - 1, 1));
 }
 
 // H7

@@ -225,9 +225,9 @@ async fn a_job_that_leaves_a_record_unsettled_does_not_hide_its_loss() {
 
 // H7, Z1
 #[tokio::test(start_paused = true)]
-async fn at_most_one_start_fails_for_a_sink_with_leases_in_memory() {
+async fn only_one_start_fails_for_a_sink_with_leases_in_memory() {
     for on_trimmed in [OnTrimmed::Reject, OnTrimmed::Stick] {
-        for (stream, expected) in [(reliable(), 0), (horizon().stop_at_tip(), 1)] {
+        for stream in [horizon(), horizon().stop_at_tip()] {
             let mut shard = Expiring::new(24);
             shard.harness.kinesis.keeps(DAY, on_trimmed);
             let sink = Sink::default();
@@ -247,7 +247,7 @@ async fn at_most_one_start_fails_for_a_sink_with_leases_in_memory() {
                 });
                 failures += usize::from(run.await.is_err());
             }
-            assert_eq!((failures, sink.rows().len()), (expected, 11), "{on_trimmed:?}");
+            assert_eq!((failures, sink.rows().len()), (1, 11), "{on_trimmed:?}");
         }
     }
 }

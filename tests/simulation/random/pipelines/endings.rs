@@ -108,7 +108,10 @@ impl Fleet {
             let missing = world.missing(before);
             // A slow sink may need minutes for the history, which is not owed but comes first.
             let history = if missing.is_empty() { 0 } else { world.oracle().unwritten_history() };
-            (missing.len() + history, format!("items, of which {history} are history; first {:?}", missing.first()))
+            // So does the backlog that has piled up while a chunk was filled.
+            let is_repaired = world.is_repaired.load(Ordering::Relaxed) && !missing.is_empty();
+            let left = if is_repaired { world.missing(u64::MAX).len() } else { missing.len() };
+            (left + history, format!("items, of which {history} are history; first {:?}", missing.first()))
         });
     }
 
@@ -130,7 +133,7 @@ impl Fleet {
                 self.note("the program is repaired");
                 self.world.is_repaired.store(true, Ordering::Relaxed);
                 self.close();
-                since = self.world.clock.millis();
+                (least, since) = (usize::MAX, self.world.clock.millis());
             }
             self.keep_one_running();
             if has_chunks {

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use futures::future::join;
 use kinesis_stream_seeds::sampled;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Service, TOO_MANY, backlog};
 use crate::{
@@ -93,4 +93,19 @@ async fn a_tenant_that_is_down_delays_no_other_however_few_records_they_have() {
 #[tokio::test(start_paused = true)]
 async fn with_limited_attempts_an_outage_of_all_groups_pauses_and_makes_no_dead_letter() {
     assert!(with_a_tenant_down(reliable().dead_letter("dead"), usize::MAX).await.1);
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn an_outage_of_all_groups_is_reported_and_pauses_delivery_from_ten_groups_on() {
+    for (groups, is_paused) in [(9, false), (10, true)] {
+        let harness = backlog(1, 200);
+        let records = harness.instance("me").subscribe(reliable()).await;
+        let stats = records.stats_handle();
+        let batches = items(records).batches(100).unwrap().group_by(10, move |item| index(item) % groups);
+        let process = batches.process(8, async |_| anyhow::Ok(BatchFailures::all("connection refused")));
+        timeout(seconds(40), process).await.unwrap_err();
+        let failure = stats.snapshot().sink_failure.expect("the failure is reported");
+        assert_eq!((&*failure.reason, failure.is_paused), ("connection refused", is_paused));
+    }
 }
