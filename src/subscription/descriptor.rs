@@ -78,10 +78,10 @@ pub struct KinesisStream {
 }
 
 impl KinesisStream {
-    /// Describes the stream with this name or ARN, with safe defaults: **the checkpoint passes a record only
-    /// after you have acknowledged it, or its dead letter is written.** The exceptions are
-    /// [`ack_on_drop`](Self::ack_on_drop), and the settings that skip records on purpose, such as
-    /// [`start_at`](Self::start_at) and [`max_age`](Self::max_age).
+    /// Describes the stream with this name or ARN, with safe defaults: **the checkpoint passes a record only after you
+    /// have acknowledged it, or its dead letter is written.** The exceptions are [`ack_on_drop`](Self::ack_on_drop),
+    /// and the settings that skip records on purpose, such as [`start_at`](Self::start_at) and
+    /// [`max_age`](Self::max_age).
     ///
     /// ```no_run
     /// # use kinesis_stream::prelude::*;

@@ -88,7 +88,8 @@ async fn an_error_that_a_step_leaves_out_holds_the_checkpoint_and_stalls_the_hea
         harness.until(1_000).await;
         assert_eq!(logs.with("a record stays unsettled").len(), 1);
         harness.until(600_000).await;
-        assert_eq!((*lock(&written), harness.checkpoint("a").await.as_str()), (19, "after a4"));
+        assert_eq!(*lock(&written), 19);
+        assert_eq!(harness.checkpoint("a").await, "after a4");
         let health = stats.snapshot().health().to_string();
         assert!(health.starts_with("stalled") && health.contains("a5"), "{health}");
     };
