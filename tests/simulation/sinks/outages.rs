@@ -155,7 +155,9 @@ async fn the_lag_of_the_work_grows_while_reading_keeps_up_and_is_zero_once_all_i
         let lags = || stats.snapshot().shards.first().map(|shard| (shard.behind, shard.work_lag)).unwrap();
         let script = async {
             produce(&harness, "a", 400, seconds(1)).await;
-            assert_eq!(lags(), (Some(seconds(0)), Some(seconds(40))));
+            // Only probes are delivered, so reading may wait for the next one.
+            let (behind, work_lag) = lags();
+            assert!(behind.unwrap() <= seconds(8) && work_lag == Some(seconds(40)), "{behind:?}, {work_lag:?}");
             let limits = HealthLimits::default().sink(seconds(60)).work_lag(seconds(30));
             assert_eq!(stats.snapshot().health_within(&limits).as_str(), "behind");
             for second in 100..130 {

@@ -20,7 +20,7 @@ use crate::{
     BatchFailures,
     adapters::batches::batch::Batch,
     simulation::model::{
-        harness::{Harness, Instance, horizon, millis, name, seconds},
+        harness::{Harness, Instance, millis, name, reliable, seconds},
         script::{Fault, Rule},
     },
 };
@@ -73,7 +73,7 @@ impl Storm {
     async fn join(&mut self) {
         self.started += 1;
         let instance = self.harness.instance(&format!("i{}", self.started));
-        let stream = self.sink.resumes(horizon().retry_backoff(millis(200)..=seconds(2)));
+        let stream = self.sink.resumes(reliable().retry_backoff(millis(200)..=seconds(2)));
         let subscription = instance.subscribe(stream).await;
         let (sink, mut rng) = (self.sink.clone(), Rng(self.rng.below(u64::MAX)));
         let size = 1 + self.rng.index(20);
