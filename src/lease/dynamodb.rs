@@ -109,8 +109,8 @@ use crate::{
 /// | attribute | meaning |
 /// |---|---|
 /// | `openAtInitialPosition` (BOOL) | no checkpoint: nothing was read |
-/// | `openAtSequenceNumber` (S) | [`Checkpoint::At`] |
-/// | `openAtTimestamp` (N) | [`Checkpoint::Since`] |
+/// | `openAtSequenceNumber` (S) | [`Checkpoint::At`](crate::Checkpoint::At) |
+/// | `openAtTimestamp` (N) | [`Checkpoint::Since`](crate::Checkpoint::Since) |
 ///
 /// The library preserves unknown attributes, and skips rows whose `entityType` is not `LEASE`.
 ///
