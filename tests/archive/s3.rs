@@ -1,6 +1,6 @@
 //! The real client for S3, against a server on loopback.
 
-use std::{collections::BTreeMap, env, fs, time::Duration};
+use std::{env, fs, time::Duration};
 
 use axum::http::StatusCode;
 use kinesis_stream::{
@@ -39,18 +39,13 @@ async fn write(archive: &Archive, records: Subscription) -> Result<(), KinesisEr
     timeout(PATIENCE, archive.write(records.decode_each(payload::json), files)).await.unwrap()
 }
 
-/// Checks that each folder has its numbers once and in order. Returns the number of files.
-fn assert_holds_all(server: &S3Server) -> usize {
+fn assert_holds_all(server: &S3Server) {
     let objects = server.bucket().objects.clone();
-    let files: Vec<_> = objects.iter().filter(|(key, _)| !key.starts_with("_log/")).collect();
-    let mut folders = BTreeMap::<_, Vec<u64>>::new();
-    for (key, file) in &files {
-        let numbers: Vec<u64> = payload::json_lines(file).unwrap();
-        folders.entry(key.rsplit_once('/').unwrap().0).or_default().extend(numbers);
-    }
+    let files = objects.iter().filter(|(key, _)| !key.starts_with("_log/"));
+    let files: Vec<(_, Vec<u64>)> =
+        files.map(|(key, file)| (key.rsplit_once('/').unwrap().0, payload::json_lines(file).unwrap())).collect();
     let expected = [("data/city=München", 1), ("data/city=__HIVE_DEFAULT_PARTITION__", 0), ("data/city=a%2Fb", 2)];
-    assert_eq!(folders, expected.map(|(folder, first)| (folder, (first..30).step_by(3).collect())).into());
-    files.len()
+    assert_eq!(files, expected.map(|(folder, first)| (folder, (first..30).step_by(3).collect())));
 }
 
 #[tokio::test]
@@ -63,7 +58,7 @@ async fn a_copy_that_fails_with_status_200_is_repeated() {
         let records = broker(&kinesis).await.subscribe(archive.resume(numbers(&kinesis).await)).await.unwrap();
         write(&archive, records).await.unwrap();
         assert!(server.bucket().false_copies.is_empty());
-        assert_eq!(assert_holds_all(&server), 3);
+        assert_holds_all(&server);
     };
     let unknown = "<Error><Code>ServiceUnavailable</Code></Error>";
     future::join_all([&[""][..], &[unknown], &["", unknown, "", ""]].map(case)).await;
@@ -76,7 +71,7 @@ async fn each_put_has_the_checksum_that_object_lock_demands() {
     let archive = archive_at(&server).await;
     let stream = archive.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
     write(&archive, broker(&kinesis).await.subscribe(stream).await.unwrap()).await.unwrap();
-    assert_eq!(assert_holds_all(&server), 3);
+    assert_holds_all(&server);
 }
 
 #[tokio::test]
@@ -88,7 +83,7 @@ async fn an_adjusted_store_keeps_the_settings_of_its_broker() {
     let archive = Archive::new(store.unwrap(), "");
     let stream = archive.resume(numbers(&kinesis).await.patience(Duration::from_secs(1)));
     write(&archive, broker(&kinesis).await.subscribe(stream).await.unwrap()).await.unwrap();
-    assert_eq!(assert_holds_all(&server), 3);
+    assert_holds_all(&server);
     assert!(server.bucket().scopes.iter().all(|scope| scope.contains("/eu-west-3/s3/")));
 }
 
@@ -147,7 +142,7 @@ async fn the_store_of_a_broker_has_the_keys_and_the_region_of_its_profile() {
     ];
     crate::in_own_process("s3::the_store_of_a_broker_has_the_keys_and_the_region_of_its_profile", &environment).await;
     fs::remove_file(file).unwrap();
-    assert_eq!(assert_holds_all(&server), 3);
+    assert_holds_all(&server);
     let scopes = server.bucket().scopes.clone();
     assert!(scopes.iter().all(|scope| scope.starts_with("testdev/") && scope.contains("/eu-west-3/s3/")), "{scopes:?}");
 }
@@ -176,7 +171,6 @@ async fn an_archive_goes_on_with_the_keys_that_have_replaced_expired_ones() {
     write_key("new");
     server.bucket().expired_key = Some("old");
     write(&archive, records).await.unwrap();
-    // The failed file looks like an outage, whose probes are written as files of their own.
     assert_holds_all(&server);
     assert!(server.bucket().scopes.iter().any(|scope| scope.starts_with("old/")));
 }

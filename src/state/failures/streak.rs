@@ -42,8 +42,9 @@ pub(super) struct FunctionFailureStreak {
     pub(super) since: Instant,
     /// The number of different records that have failed, excluding inherited unsettled records (A17).
     records: u64,
-    /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
+    /// The number of different records without a group that have failed, with each `AckSet` counted as one.
     ungrouped: u64,
+    /// The groups whose records have failed, up to [`MIN_OUTAGE_RECORDS`].
     groups: BTreeSet<u32>,
     /// When a record last failed for the first time, or when skipping remembered acks last kept new records from being
     /// tried. The grace period starts here.
@@ -116,18 +117,19 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Counts `new_records` that have failed for the first time in this streak. All records of a `group` count as one.
-    pub(super) fn count_towards_outage(&mut self, new_records: u64, group: Option<u32>) {
+    /// Counts a record or an `AckSet` that has failed for the first time in this streak. All records of a `group` count
+    /// as one. So do those of a set, because one failed write is no evidence of an outage, however large it is.
+    pub(super) fn count_towards_outage(&mut self, group: Option<u32>) {
         match group {
-            None => self.ungrouped += new_records,
-            Some(group) if new_records > 0 && !self.is_open() => _ = self.groups.insert(group),
+            None => self.ungrouped += 1,
+            Some(group) if !self.is_open() => _ = self.groups.insert(group),
             Some(_) => {}
         }
     }
 
     /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
     ///
-    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records or groups have failed.
+    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] counted failures.
     pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
         let failed = self.ungrouped + self.groups.len() as u64;
         if self.last_symptom == FailureSymptom::Unavailable || failed >= MIN_OUTAGE_RECORDS {

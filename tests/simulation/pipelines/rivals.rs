@@ -56,7 +56,7 @@ async fn two_deploys_that_overlap_three_minutes_apart_end_no_process() {
 #[tokio::test(start_paused = true)]
 async fn a_rival_that_stays_is_reported_also_on_a_quiet_stream() {
     // The seconds between records, and the second by which a process has ended.
-    for (gap, limit) in sampled(2, [(130, 1_100), (45, 500)]) {
+    for (gap, limit) in sampled(2, [(130, 1_000), (45, 500)]) {
         for (kind, target) in sampled(2, Target::of_the_library().into_iter().enumerate()) {
             let harness = Harness::new(&["a"]);
             let programs = [0, 5].map(|from| process(&harness, &target, (from, limit)).boxed_local());

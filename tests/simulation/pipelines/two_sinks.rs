@@ -31,7 +31,7 @@ fn tee(items: Items) -> (Items, Items) {
     (firsts.boxed(), others.map(Ok).boxed())
 }
 
-// A9, A10, B3, Z5
+// A9, A10, Z5
 #[tokio::test(start_paused = true)]
 async fn records_come_again_if_a_set_beside_the_archive_is_given_back() {
     let (harness, bucket, set) = (Harness::new(&["a"]), Bucket::default(), Mutex::new(AckSet::new()));
@@ -43,15 +43,10 @@ async fn records_come_again_if_a_set_beside_the_archive_is_given_back() {
     let script = async {
         sleep(seconds(4)).await;
         take().nack();
-        // The failure of so many records is an outage (B3), so only probes come until a set is acknowledged.
-        let mut again = 0;
-        for _ in 0..2 {
-            sleep(seconds(20)).await;
-            let set = take();
-            again += set.len();
-            set.ack();
-        }
-        assert_eq!(again, 100);
+        sleep(seconds(20)).await;
+        let again = take();
+        assert_eq!(again.len(), 100);
+        again.ack();
         sleep(seconds(20)).await;
     };
     during(try_join(archive.write(firsts, files(1)), collect), script).await;

@@ -226,7 +226,7 @@ async fn a_bounded_read_ends_if_another_instance_finishes_the_shard_of_a_failed_
 
 // A10, B3
 #[tokio::test(start_paused = true)]
-async fn one_failed_file_pauses_the_delivery_and_two_in_a_row_stall_the_health() {
+async fn one_failed_file_is_written_again_in_full_and_two_in_a_row_stall_the_health() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 100);
     let subscription = harness.instance("me").subscribe(horizon()).await;
@@ -235,8 +235,20 @@ async fn one_failed_file_pauses_the_delivery_and_two_in_a_row_stall_the_health()
     for health in ["ok", "stalled"] {
         file.acks.nack_because("slow down");
         file = files.try_next().await.unwrap().unwrap();
-        assert!(stats.snapshot().sink_failure.unwrap().is_paused && file.value.len() < 10, "{:?}", file.value);
-        assert_eq!(stats.snapshot().health().as_str(), health);
+        assert_eq!((file.value.len(), stats.snapshot().health().as_str()), (100, health));
+    }
+}
+
+// A10, B3
+#[tokio::test(start_paused = true)]
+async fn the_tenth_failed_file_in_a_row_pauses_the_delivery() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 100);
+    let subscription = harness.instance("me").subscribe(reliable()).await;
+    let (stats, mut files) = (subscription.stats_handle(), files(subscription, usize::MAX));
+    for failures in 1..=10 {
+        files.try_next().await.unwrap().unwrap().acks.nack_because("slow down");
+        assert_eq!(stats.snapshot().sink_failure.is_some_and(|failure| failure.is_paused), failures == 10);
     }
 }
 
