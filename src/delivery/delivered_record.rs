@@ -425,7 +425,7 @@ impl DeliveredRecord {
         // still do, because only the pause keeps an outage of all groups from making dead letters.
         let has_attempt_limit = settings.retries.max_attempts.is_some_and(|limit| limit < u32::MAX);
         let mut attempt = FailedAttempt {
-            group: group.filter(|_| symptom == FailureSymptom::Error && !has_attempt_limit),
+            group: if symptom == FailureSymptom::Error && !has_attempt_limit { *group } else { None },
             function,
             symptom,
             records: 1,

@@ -23,7 +23,7 @@ use crate::{
 pub struct Renewal {
     /// Stored as [`Lease::checkpoint`].
     pub checkpoint: Option<Checkpoint>,
-    /// Stored as [`Lease::quiet`]. Other writes should keep the mark.
+    /// Stored as [`Lease::quiet`]. Other writes must keep the mark.
     pub quiet: Option<QuietMark>,
     /// Stored as [`Lease::weight`].
     pub weight: Option<u64>,

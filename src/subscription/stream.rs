@@ -232,8 +232,8 @@ impl Subscription {
                 if let record @ Poll::Ready(_) = self.merge.poll_record(reading) {
                     self.has_redelivered = false;
                     self.on_yield(&record, filter);
-                    self.delivered_at =
-                        Some(now).filter(|_| self.merge.has_page() && matches!(record, Poll::Ready(Some(Ok(_)))));
+                    let is_delivery = matches!(record, Poll::Ready(Some(Ok(_))));
+                    self.delivered_at = (is_delivery && self.merge.has_page()).then_some(now);
                     return record;
                 }
                 continue;

@@ -21,7 +21,7 @@ use crate::{
 /// errors have the classes [`Record`](crate::ErrorClass::Record), [`Lasting`](crate::ErrorClass::Lasting) and
 /// [`Fatal`](crate::ErrorClass::Fatal).
 #[must_use = "streams do nothing unless polled"]
-pub struct Tolerant<F = fn(&KinesisError)> {
+pub struct Tolerant<F> {
     subscription: Subscription,
     on_hidden: F,
 }

@@ -71,14 +71,14 @@ fn every_error_type_implements_error() {
 #[test]
 fn every_stream_can_be_polled_on_another_thread() {
     stream::<Subscription>();
-    stream::<Tolerant>();
+    stream::<Tolerant<fn(&KinesisError)>>();
     stream::<Batches>();
-    stream::<Batches<Tolerant>>();
+    stream::<Batches<Tolerant<fn(&KinesisError)>>>();
     stream::<ChunksTimeout<Subscription, Result<Delivery, KinesisError>>>();
     stream::<TryChunksTimeout<Subscription, Delivery, KinesisError>>();
     value::<Subscription>();
-    value::<Tolerant>();
-    value::<(Batches, Batches<Tolerant>)>();
+    value::<Tolerant<fn(&KinesisError)>>();
+    value::<(Batches, Batches<Tolerant<fn(&KinesisError)>>)>();
 }
 
 /// A stream that is `Send` and `Unpin`, whatever its futures are.
@@ -125,7 +125,10 @@ fn every_future_can_be_polled_on_another_thread() {
     spawned(|| given::<Acker>().commit());
     spawned(|| given::<Batch>().commit());
     spawned(|| given::<Batches>().process(8, async |_| Ok::<_, String>(())));
-    spawned(|| given::<Batches<Tolerant>>().process(8, async |batch| batch.is_empty().then_some(()).ok_or("full")));
+    spawned(|| {
+        given::<Batches<Tolerant<fn(&KinesisError)>>>()
+            .process(8, async |batch| batch.is_empty().then_some(()).ok_or("full"))
+    });
     spawned(|| {
         let rows = given::<Subscription>().map_ok(async |delivery| Ok(delivery)).try_buffer_unordered(8);
         let chunks = rows.try_chunks_timeout(1, std::time::Duration::ZERO);

@@ -166,7 +166,9 @@ impl<T> BatchBuilder<T> {
                 return false;
             }
         };
-        if let Some([hash, _]) = key.filter(|_| delivery.stage() != ResequenceStage::SINK) {
+        if let Some([hash, _]) = key
+            && delivery.stage() != ResequenceStage::SINK
+        {
             delivery.mark_regrouped();
             delivery.mark_in_group((hash >> 32) as u32);
         }

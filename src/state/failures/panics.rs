@@ -71,8 +71,7 @@ pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>
     let message = match action {
         PanicAction::FailCall => "a function panicked: its call has failed, and is repeated as after an error",
         PanicAction::RethrowUnconfigured => {
-            "a function panicked, and the panic goes on: set `dead_letter`, so that a panic costs \
-             only its record"
+            "a function panicked, and the panic goes on: set `dead_letter`, so that a panic costs only its record"
         }
         PanicAction::RethrowBroken => {
             "a function panicked, and the process is broken: ten records have panicked and no later call has \
