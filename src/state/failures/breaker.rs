@@ -207,9 +207,7 @@ impl Breaker {
         }
         let new_records = if is_counted || is_inherited_unsettled { 0 } else { records };
         streak.record_failure(symptom, new_records, reason, now);
-        if new_records > 0 {
-            streak.count_towards_outage(group);
-        }
+        streak.count_towards_outage(new_records, group);
         streak.open_if_due(tick, now);
         let mut until_probe = Duration::ZERO;
         if streak.is_open() {

@@ -42,10 +42,11 @@ pub(super) struct FunctionFailureStreak {
     pub(super) since: Instant,
     /// The number of different records that have failed, excluding inherited unsettled records (A17).
     records: u64,
-    /// The number of different records without a group that have failed, with each `AckSet` counted as one.
+    /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
     ungrouped: u64,
-    /// The groups whose records have failed, up to [`MIN_OUTAGE_RECORDS`].
     groups: BTreeSet<u32>,
+    /// Whether some of `records` failed together, in an `AckSet`.
+    has_failed_set: bool,
     /// When a record last failed for the first time, or when skipping remembered acks last kept new records from being
     /// tried. The grace period starts here.
     pub(super) grew_at: Instant,
@@ -77,6 +78,7 @@ impl FunctionFailureStreak {
             records: 0,
             ungrouped: 0,
             groups: BTreeSet::new(),
+            has_failed_set: false,
             grew_at: now,
             grace_period,
             panics: 0,
@@ -117,24 +119,30 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Counts a record or an `AckSet` that has failed for the first time in this streak. All records of a `group` count
-    /// as one. So do those of a set, because one failed write is no evidence of an outage, however large it is.
-    pub(super) fn count_towards_outage(&mut self, group: Option<u32>) {
+    /// Counts `new_records` that have failed for the first time in this streak. All records of a `group` count as one.
+    pub(super) fn count_towards_outage(&mut self, new_records: u64, group: Option<u32>) {
+        self.has_failed_set |= new_records > 1;
         match group {
-            None => self.ungrouped += 1,
-            Some(group) if !self.is_open() => _ = self.groups.insert(group),
+            None => self.ungrouped += new_records,
+            Some(group) if new_records > 0 && !self.is_open() => _ = self.groups.insert(group),
             Some(_) => {}
         }
     }
 
     /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
     ///
-    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] counted failures.
+    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records or groups have failed.
     pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
         let failed = self.ungrouped + self.groups.len() as u64;
-        if self.last_symptom == FailureSymptom::Unavailable || failed >= MIN_OUTAGE_RECORDS {
+        // One failed write is no evidence of an outage, however large it is, and probes would be written as tiny files.
+        let is_one_write = self.has_failed_set && !self.spans_several_calls();
+        if self.last_symptom == FailureSymptom::Unavailable || failed >= MIN_OUTAGE_RECORDS && !is_one_write {
             self.opened.get_or_insert((tick, now));
         }
+    }
+
+    fn spans_several_calls(&self) -> bool {
+        self.failed_at - self.since >= SAME_CALL_WINDOW
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -206,7 +214,7 @@ impl FunctionFailureStreak {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_every_record = self.has_many_records() && self.failed_at - self.since >= SAME_CALL_WINDOW;
+        let fails_every_record = self.has_many_records() && self.spans_several_calls();
         (is_paused || fails_every_record || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,

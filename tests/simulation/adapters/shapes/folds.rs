@@ -226,29 +226,37 @@ async fn a_bounded_read_ends_if_another_instance_finishes_the_shard_of_a_failed_
 
 // A10, B3
 #[tokio::test(start_paused = true)]
-async fn one_failed_file_is_written_again_in_full_and_two_in_a_row_stall_the_health() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 100);
-    let subscription = harness.instance("me").subscribe(horizon()).await;
-    let (stats, mut files) = (subscription.stats_handle(), files(subscription, usize::MAX));
-    let mut file = files.try_next().await.unwrap().unwrap();
-    for health in ["ok", "stalled"] {
-        file.acks.nack_because("slow down");
-        file = files.try_next().await.unwrap().unwrap();
-        assert_eq!((file.value.len(), stats.snapshot().health().as_str()), (100, health));
-    }
-}
-
-// A10, B3
-#[tokio::test(start_paused = true)]
-async fn the_tenth_failed_file_in_a_row_pauses_the_delivery() {
+async fn one_failed_file_is_no_outage_but_two_in_a_row_are() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 100);
     let subscription = harness.instance("me").subscribe(reliable()).await;
     let (stats, mut files) = (subscription.stats_handle(), files(subscription, usize::MAX));
-    for failures in 1..=10 {
-        files.try_next().await.unwrap().unwrap().acks.nack_because("slow down");
-        assert_eq!(stats.snapshot().sink_failure.is_some_and(|failure| failure.is_paused), failures == 10);
+    files.try_next().await.unwrap().unwrap().acks.nack_because("slow down");
+    let second = files.try_next().await.unwrap().unwrap();
+    assert_eq!((second.value.len(), stats.snapshot().health().as_str()), (100, "ok"));
+    second.acks.nack_because("slow down");
+    let probe = files.try_next().await.unwrap().unwrap();
+    assert!(stats.snapshot().sink_failure.unwrap().is_paused && probe.value.len() < 10, "{:?}", probe.value);
+    assert_eq!(stats.snapshot().health().as_str(), "stalled");
+}
+
+// A10, B3
+#[tokio::test(start_paused = true)]
+async fn files_that_fail_together_are_no_outage_and_a_probe_ends_the_outage_of_others() {
+    for (gap, is_outage) in [(millis(100), false), (seconds(2), true)] {
+        let harness = Harness::new(&["a", "b"]);
+        harness.kinesis.put("a", 100);
+        harness.kinesis.put("b", 100);
+        let subscription = harness.instance("me").subscribe(reliable()).await;
+        let (stats, mut files) = (subscription.stats_handle(), files(subscription, usize::MAX));
+        let (first, second) = (files.try_next().await.unwrap().unwrap(), files.try_next().await.unwrap().unwrap());
+        first.acks.nack_because("slow down");
+        sleep(gap).await;
+        second.acks.nack_because("slow down");
+        assert_eq!(stats.snapshot().sink_failure.map(|failure| failure.is_paused), is_outage.then_some(true));
+        // This is less than `max_wait`, so only a probe can succeed.
+        let _ = timeout(seconds(20), files.by_ref().for_each(async |file| file.unwrap().acks.ack())).await;
+        assert_eq!(stats.snapshot().health().as_str(), "ok", "{gap:?}");
     }
 }
 
