@@ -242,7 +242,7 @@ async fn one_failed_file_is_no_outage_but_two_in_a_row_are() {
 
 // A10, B3
 #[tokio::test(start_paused = true)]
-async fn files_that_fail_together_are_no_outage_and_a_probe_ends_the_outage_of_others() {
+async fn files_of_two_shards_are_an_outage_only_if_they_fail_a_second_apart() {
     for (gap, is_outage) in [(millis(100), false), (seconds(2), true)] {
         let harness = Harness::new(&["a", "b"]);
         harness.kinesis.put("a", 100);
