@@ -426,8 +426,10 @@ pub enum KinesisError {
     /// - a KMS key that cannot be used
     /// - a wrong schema for a `PostgresSink`
     /// - a shard whose `AckSet`s fail while other shards commit
+    /// - a bounded read whose records keep failing while no other record succeeds
     ///
-    /// The library keeps retrying, and yields this error once per `patience` interval.
+    /// The last of these ends the subscription, and leaves the records to the next run. In the other cases, the library
+    /// keeps retrying, and yields this error once per `patience` interval.
     /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure as soon as it starts.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
@@ -513,8 +515,8 @@ pub enum KinesisError {
         source: Arc<dyn std::error::Error + Send + Sync>,
     },
 
-    /// A shard's [`AckSet`s](crate::AckSet) or folds are nacked repeatedly while other shards commit, or a
-    /// `PostgresSink` cannot write the shard's records until an operator acts. The library keeps retrying. A
+    /// A shard's [`AckSet`s](crate::AckSet) or folds are nacked repeatedly while other shards commit, a `PostgresSink`
+    /// cannot write the shard's records until an operator acts, or the last records of a bounded read keep failing. A
     /// subscription yields this error only as the source of [`Lasting`](Self::Lasting).
     #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
     #[non_exhaustive]

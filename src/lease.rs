@@ -48,7 +48,12 @@ pub use self::embedded::EmbeddedLeaseStore;
 pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
-pub(crate) use self::{endpoints::Endpoints, memory::InMemory, quiet_mark::marks, same_stream::is_same_stream};
+pub(crate) use self::{
+    endpoints::Endpoints,
+    memory::InMemory,
+    quiet_mark::{marks, newest_ack},
+    same_stream::is_same_stream,
+};
 pub use self::{memory::MemoryLeaseStore, quiet_mark::QuietMark, renewal::Renewal};
 
 /// The consumer, stream and shard that a lease belongs to. Cheap to clone.

@@ -19,6 +19,7 @@
 //! - [`slow_reads`]: detects a shard that lags because its reads request too few records.
 //! - [`refused_position`]: confirms that Kinesis refuses a checkpoint.
 //! - [`settled_record`]: handles the checkpoint's own record, which the first read returns again.
+//! - [`reread`]: reads one acknowledged record again, for a probe.
 //! - [`shard_end`]: the backoff while the end of a shard is unconfirmed.
 //! - [`stuck_iterator`]: detects an expired checkpoint whose iterator never returns records.
 //! - [`expired_position`]: detects an expired checkpoint whose iterator continues at the oldest record.
@@ -42,6 +43,7 @@ pub(crate) mod read_source;
 pub(crate) mod reader;
 pub(crate) mod refusals;
 pub(crate) mod refused_position;
+pub(crate) mod reread;
 pub(crate) mod settled_record;
 pub(crate) mod shard_end;
 pub(crate) mod slow_reads;

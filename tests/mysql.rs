@@ -137,7 +137,7 @@ impl Site {
     ) -> std::result::Result<(), KinesisError> {
         let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
         let broker = broker.connect().await.unwrap();
-        // The usual grace of two minutes would hide that a failure was charged to a record (B3).
+        // Short pauses show at once if a failure was charged to a record (B3).
         let pause = Duration::from_millis(1);
         let stream = KinesisStream::reliable("numbers").retry_backoff(pause..=pause).stop_at_tip();
         let dead_letters = Arc::clone(&self.dead_letters);

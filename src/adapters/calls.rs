@@ -109,6 +109,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         // Check a part again, because it may have waited in `split_each` for a long time.
         if !admit_start(delivery.handle(), StartPhase::FirstPoll { was_running })
             || delivery.is_part() && should_skip_call(delivery)
+            || delivery.is_outdated_probe()
         {
             return Called { attempt, result: None };
         }
@@ -263,6 +264,11 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                         Ok((value, call)) => {
                             delivery.handle().on_call_success(call);
                             self.on_success(&mut delivery, attempt.retry_state.take());
+                            if delivery.is_probe_of(self.starter.step_id) {
+                                delivery.skip();
+                                self.executor.release_queue(queue);
+                                continue;
+                            }
                             let finished = finish(delivery, value);
                             self.executor.release_queue(queue);
                             return Poll::Ready(Some(Ok(finished)));

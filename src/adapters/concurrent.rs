@@ -11,6 +11,7 @@ pub(super) mod key_order;
 mod key_queues;
 mod key_wait_limit;
 pub(super) mod prefetch;
+mod probed_keys;
 mod reserved_slot;
 mod slot_queue;
 mod slot_turns;
@@ -28,6 +29,7 @@ use tokio::time::{Duration, Instant};
 
 use self::{
     key_order::{KeyOrder, QueueBy, SplitPartsState},
+    probed_keys::ProbedKeys,
     slot_queue::ItemKind,
     slots::{ShardIndex, Slots, SourceDemand},
     waiting::{BusyQueue, KeyWaiter, SlotWaiter, StartKind},
@@ -54,6 +56,7 @@ impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut> MakeFutu
 pub(super) struct KeyedExecutor<T, Fut> {
     running: FuturesUnordered<TrackedFuture<Fut>>,
     pub(super) keys: KeyOrder<T>,
+    probed: ProbedKeys<T>,
     slots: Slots<SlotWaiter<T>>,
     frontiers: StartFrontiers,
     pub(super) input: StepInput,
@@ -116,6 +119,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         Self {
             running: FuturesUnordered::new(),
             keys,
+            probed: ProbedKeys::new(),
             slots: Slots::new(n.max(1), input.stopped_shards().clone()),
             frontiers: StartFrontiers::default(),
             input,
@@ -135,6 +139,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// source is dropped.
     pub(super) fn nack_waiting(&mut self) {
         self.slots.clear();
+        self.probed = ProbedKeys::new();
         self.keys.queues.take_all().for_each(drop);
         self.keys.resequencer.clear();
     }
@@ -145,7 +150,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
 
     /// Returns the number of deliveries that wait for their key or for a slot.
     pub(super) fn waiting_count(&self) -> usize {
-        self.keys.queues.len() + self.slots.waiting()
+        self.keys.queues.len() + self.probed.waiting_count() + self.slots.waiting()
     }
 
     /// Returns whether a slot is free for some shard. Always `false` while a downstream step is full.
@@ -506,10 +511,30 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             self.input.set_saturated(false);
         }
         let Some(tracked) = queue else { return };
+        if tracked.record_key.record_id.is_probe() {
+            return self.end_probe(tracked.queue_id);
+        }
         self.keys.on_work_finished(&tracked);
         if tracked.outcome() == RecordOutcome::Nacked {
             self.keys.nack_failed_parts();
         }
+    }
+
+    /// Queues the deliveries that have waited for the probe of their key for a slot.
+    #[cold]
+    fn end_probe(&mut self, queue: u64) {
+        for waiter in self.probed.on_end(queue) {
+            let Some(delivery) = &waiter.buffered.delivery else { continue };
+            let shard = self.slots.register_shard(delivery.handle());
+            self.wait_for_slot(shard, waiter);
+        }
+    }
+
+    /// Returns whether a future for a record of this key queue is running.
+    #[cold]
+    fn is_running(&self, queue: u64) -> bool {
+        let mut running = Pin::new(&self.running).iter_pin_ref();
+        running.any(|future| future.busy_queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
     }
 
     /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A
@@ -566,11 +591,11 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
         let is_admitted =
             is_orphan || admit_start(delivery.handle(), StartPhase::SlotAcquired(&mut self.frontiers, status));
-        if is_admitted && !delivery.has_failed_sibling() {
+        if is_admitted && !delivery.is_abandoned_part() {
             return self.start(shard, delivery, start_kind, f);
         }
         let queue = match start_kind {
-            StartKind::Keyless => None,
+            StartKind::Keyless | StartKind::Probe(_) => None,
             StartKind::InQueue(queue) => Some(delivery.track_outcome(&self.keys.outcome_watch, queue)),
             StartKind::Retry(_, queue) => queue,
         };
@@ -592,8 +617,20 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         start: StartKind,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
+        if start.queue_id().is_some_and(|queue| self.probed.is_running(queue)) {
+            self.probed.wait(SlotWaiter::new(delivery, start));
+            return self.slots.remove_if_unused(shard);
+        }
         let (busy_queue, retry_state) = match start {
             StartKind::Keyless => (None, None),
+            StartKind::Probe(queue) if delivery.is_outdated_probe() || self.is_running(queue) => {
+                delivery.nack_unseen();
+                return self.slots.remove_if_unused(shard);
+            }
+            StartKind::Probe(queue) => {
+                self.probed.on_start(queue);
+                (Some(delivery.track_outcome(&self.keys.outcome_watch, queue)), None)
+            }
             StartKind::InQueue(queue) => {
                 self.keys.reorder_detector.record_start(queue, &delivery);
                 (Some(delivery.track_outcome(&self.keys.outcome_watch, queue)), None)
@@ -615,8 +652,11 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             self.slots.record_arrival(delivery.handle(), is_full);
         }
         let queue = match self.keys.assign_queue(&delivery) {
+            Ok(Some(queue)) if delivery.is_probe() => {
+                return self.accept_unqueued(delivery, StartKind::Probe(queue), f);
+            }
             Ok(Some(queue)) => queue,
-            Ok(None) => return self.accept_keyless(delivery, f),
+            Ok(None) => return self.accept_unqueued(delivery, StartKind::Keyless, f),
             Err(panicked) => return panicked.nack(delivery),
         };
         let shard = delivery.handle().clone();
@@ -631,13 +671,13 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         );
     }
 
-    /// Starts a delivery that has no key, or queues it for a slot if it cannot start immediately.
-    fn accept_keyless(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
+    /// Starts a delivery that waits in no key queue, or queues it for a slot if it cannot start immediately.
+    fn accept_unqueued(&mut self, delivery: Delivery<T>, start: StartKind, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.register_shard(delivery.handle());
         if self.can_start_immediately(shard) {
-            self.start(shard, delivery, StartKind::Keyless, f);
+            self.start(shard, delivery, start, f);
         } else {
-            self.wait_for_slot(shard, SlotWaiter::new(delivery, StartKind::Keyless));
+            self.wait_for_slot(shard, SlotWaiter::new(delivery, start));
         }
     }
 }

@@ -140,7 +140,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// item is retried, so `f` is not called again for the other [parts](Delivery::split) of its record.
     ///
     /// - The first backoff is 20 ms. It grows fivefold until it reaches the backoff set by
-    ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). Other items continue meanwhile.
+    ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). The backoff before the last attempt makes up the
+    ///   difference, so the attempts span as long as those of `handle`. Other items continue meanwhile.
     /// - Each item gets [`max_attempts`](crate::KinesisStream::max_attempts) attempts. After the last attempt, its
     ///   whole record is set aside, with the last error as the reason. Once a call succeeds, the item's earlier
     ///   failures do not count against later steps.

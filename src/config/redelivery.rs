@@ -21,15 +21,6 @@ pub(crate) const MIN_REJECTION_RUN: u32 = 20;
 /// retention period of a Kinesis stream.
 pub(crate) const MAX_REDELIVERY_DELAY: Duration = Duration::from_hours(24);
 
-/// Returns the delay after `attempts` failed attempts for a step that retries in place. The caller uses the regular
-/// backoff instead if that is shorter.
-///
-/// The delay starts at 20 ms and grows fivefold, so a single failure barely delays the shard, while five attempts still
-/// span three seconds.
-pub(crate) fn step_retry_delay(attempts: u32) -> Duration {
-    Duration::from_millis(20).saturating_mul(5_u32.saturating_pow(attempts.saturating_sub(1)))
-}
-
 /// The settings for redelivering a record, and for handling a record that has exhausted its attempts.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetrySettings {
@@ -78,6 +69,25 @@ impl RetrySettings {
     /// Returns the regular redelivery backoff after `attempts` failed attempts.
     pub(crate) fn backoff(&self, attempts: u32) -> Duration {
         exponential_backoff(self.initial_backoff, self.max_backoff, attempts)
+    }
+
+    /// Returns the delay after `attempts` failed attempts for a step that retries in place.
+    ///
+    /// The delay starts at 20 ms and grows fivefold up to the regular backoff, so a single failure barely delays the
+    /// shard. The delay before the last attempt makes up the difference, so the attempts span the regular time.
+    pub(crate) fn step_backoff(&self, attempts: u32) -> Duration {
+        let quick = |attempts: u32| Duration::from_millis(20).saturating_mul(5_u32.saturating_pow(attempts.max(1) - 1));
+        if self.max_attempts.is_none_or(|limit| limit - 1 != attempts) {
+            return quick(attempts).min(self.backoff(attempts));
+        }
+        let shortened = (1..attempts).take_while(|earlier| quick(*earlier) < self.max_backoff);
+        let saved: Duration = shortened.map(|earlier| self.backoff(earlier).saturating_sub(quick(earlier))).sum();
+        self.backoff(attempts) + saved
+    }
+
+    /// Returns whether a record can exhaust its attempts. `max_attempts(u32::MAX)` is the way to lift the limit.
+    pub(crate) fn has_attempt_limit(&self) -> bool {
+        self.max_attempts.is_some_and(|limit| limit < u32::MAX)
     }
 }
 
@@ -165,9 +175,15 @@ mod tests {
 
     // A14
     #[test]
-    fn the_pause_in_a_step_grows_fivefold_from_20_ms() {
-        assert_eq!([1, 2, 3, 4].map(|attempts| step_retry_delay(attempts).as_millis()), [20, 100, 500, 2_500]);
-        assert!(step_retry_delay(u32::MAX) > MAX_REDELIVERY_DELAY);
+    fn the_pause_in_a_step_grows_fivefold_from_20_ms_and_the_last_makes_up_the_difference() {
+        let pauses = |max_attempts| {
+            let retries = RetrySettings { max_attempts, ..RetrySettings::default() };
+            [1, 2, 3, 4, u32::MAX].map(|attempts| retries.step_backoff(attempts).as_millis())
+        };
+        assert_eq!(pauses(Some(9)), [20, 100, 500, 2_500, 60_000]);
+        assert_eq!(pauses(None), pauses(Some(9)));
+        assert_eq!(pauses(Some(5))[..4], [20, 100, 500, 14_380]);
+        assert_eq!(pauses(Some(2))[0], 1_000);
     }
 
     // A7

@@ -66,6 +66,15 @@ pub(crate) const PANIC_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// If the gap is merely a slow lookup, this limit leaves most of the extra capacity for later attempts.
 pub(crate) const MAX_PROBE_RECORDS: usize = 64;
 
+/// How long no new record must have been tried, and how long ago the last such probe must have failed, before an
+/// acknowledged record is delivered again as a probe. This is also the least `patience` of a job that waits for one.
+pub(crate) const REPEAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a delivery that has to be alone waits for the records in flight while none of them gets an outcome.
+pub(crate) const SOLO_DRAIN_LIMIT: Duration = Duration::from_secs(10);
+/// How long the other records wait for the outcome of a delivery that has to be alone.
+pub(crate) const SOLO_OUTCOME_LIMIT: Duration = Duration::from_secs(30);
+
 // An overloaded sink (B13)
 
 /// The backoff after the first refusal of an item. Jitter shortens every overload backoff by up to half.
@@ -216,6 +225,8 @@ const _: () = {
     assert!(
         is_shorter(INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF) && is_shorter(MAX_OUTAGE_BACKOFF, FAILURE_RETENTION)
     );
+    // An open breaker tries new records at every other probe, so it does so before an acknowledged record is repeated.
+    assert!(is_shorter(MAX_OUTAGE_BACKOFF.saturating_mul(2), REPEAT_PROBE_INTERVAL));
     // Early retries do not replace every backoff, and a refused record gets early retries before it stalls its shard.
     assert!(is_shorter(MAX_OVERLOAD_BACKOFF, EARLY_RETRY_INTERVAL));
     assert!(is_shorter(EARLY_RETRY_INTERVAL, OVERLOAD_STALL_LIMIT));

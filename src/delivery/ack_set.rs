@@ -1,7 +1,12 @@
 //! `AckSet` combines many ackers without keeping their records (A10). See `state/progress/tracker.rs` for how a
 //! `CheckpointHold` makes that safe.
 
-use std::{collections::BTreeMap, fmt, mem, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt, mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use crate::{
     config::redelivery::NackReason,
@@ -24,6 +29,7 @@ use crate::{
     },
     status::warnings::{WarningCause, log_failure},
     types::{commit::Commit, sink_position::SinkPosition},
+    util::mutex::lock,
 };
 
 /// A set of deliveries that are settled together, for work that stays open for minutes, such as a file or a window.
@@ -141,7 +147,6 @@ impl ShardRange {
                 is_inherited_unsettled: false,
                 sibling_history: None,
                 is_last_attempt: false,
-                blocks_end: false,
                 backoff: Duration::ZERO,
             };
             context.breaker.on_failure(attempt, &mut None, reason);
@@ -171,6 +176,17 @@ impl AckSet {
         let mut acker: Acker = delivery.into();
         acker.delivered.leave_call();
         let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.record_id);
+        let has_sets = &delivered.handle.state.context.pipeline.has_sets;
+        if !has_sets.load(Relaxed) {
+            has_sets.store(true, Relaxed);
+        }
+        if record_id.is_probe() {
+            return acker.ack();
+        }
+        let split = acker.split_record();
+        if let Some(split) = split.filter(|_| delivered.handle.settings().retries.has_attempt_limit()) {
+            lock(&split.outcomes).add_to_set(acker.rank());
+        }
         let record_position = || (record_id, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.handle.state.serial, record_id.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);
@@ -187,7 +203,7 @@ impl AckSet {
         });
         // The parts of a record usually arrive consecutively, in which case the record is counted only once.
         let is_counted = range.records > 0 && record_id == range.last.0;
-        if is_counted || range.shard.join_set(record_id, self.sink, &mut range.hold) {
+        if is_counted || range.shard.join_set(record_id, split.is_none(), self.sink, &mut range.hold) {
             range.records += usize::from(!is_counted);
             if let Some(verdict) = OpenVerdict::for_set(delivered.verdict.as_ref()) {
                 range.verdicts.push(verdict);

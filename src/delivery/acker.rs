@@ -55,7 +55,7 @@ impl Acker {
         let DeliveredRecord { attempts, is_redelivery, delivered_at, history, stage, .. } = *self.delivered;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
-            split.update_stages(|stages| stages.add(stage, parts));
+            split.update_stages(|outcomes| outcomes.stages.add(stage, parts));
             self.delivered.mark_settled();
             split
         } else {
@@ -68,6 +68,7 @@ impl Acker {
             delivered.delivered_at = delivered_at;
             delivered.history = history;
             delivered.stage = stage;
+            delivered.probe.clone_from(&split.whole.probe);
             delivered.verdict.clone_from(&split.whole.verdict);
             Self { delivered }
         };
@@ -100,9 +101,9 @@ impl Acker {
         let DeliveredRecord { handle: ShardHandle { state: shard, record_id, .. }, .. } = &*self.delivered;
         shard.context.register_stage(stage);
         if let Some(split) = self.split_record() {
-            let min_stage = split.update_stages(|stages| {
-                stages.remove(before);
-                stages.add(stage, 1);
+            let min_stage = split.update_stages(|parts| {
+                parts.stages.remove(before);
+                parts.stages.add(stage, 1);
             });
             return min_stage.map_or(StageArrival::Stale, |min_stage| {
                 if min_stage < stage { StageArrival::Partial } else { StageArrival::Complete }

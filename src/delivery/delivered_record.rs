@@ -6,40 +6,33 @@
 use std::{
     mem,
     ops::Deref,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
 };
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{MAX_REDELIVERY_DELAY, NackReason, step_retry_delay},
+        redelivery::{MAX_REDELIVERY_DELAY, NackReason},
     },
     delivery::{
         part_outcomes::{FailedPart, PartOutcomes},
-        part_stages::{PartRank, PartStages},
+        part_stages::PartRank,
+        probe::Probe,
         shard_handle::ShardHandle,
     },
     state::{
         failures::{
-            breaker::{AttemptExemption, FailedAttempt},
             evidence::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
             nack::{Disposition, Nack, decide},
-            streak::FailureSymptom,
         },
         progress::{
-            assignment::Assignment,
             settlement::SettlementNotifier,
             stage::{ResequenceStage, StepId},
         },
         queues::events::NackedRecord,
-        shard::AfterDiscard,
         verdicts::OpenVerdict,
         watchdog::failed_records::AttemptFailure,
     },
@@ -73,6 +66,8 @@ pub(super) struct DeliveredRecord {
     pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
+    /// Set if the record is acknowledged already, and is delivered again only to test a function.
+    pub(super) probe: Option<Arc<Probe>>,
     /// Notifies `buffer_by_key` of the record's outcome.
     pub(super) settlement: Option<SettlementNotifier>,
     /// Records the outcome for tests of handlers (feature `testing`).
@@ -145,6 +140,7 @@ impl DeliveredRecord {
             owning_call: None,
             history: None,
             settled: false,
+            probe: None,
             settlement: None,
             verdict: None,
         }
@@ -164,7 +160,20 @@ impl DeliveredRecord {
     #[inline]
     pub(super) fn settle(&mut self, is_written: bool) {
         match &self.record {
-            DeliveryUnit::Part(split, _) if is_written => split.is_written.store(true, Relaxed),
+            DeliveryUnit::Part(split, rank) if is_written => {
+                let stage = self.stage;
+                split.update_stages(|parts| {
+                    parts.stages.remove(stage);
+                    parts.add_written(*rank);
+                });
+                // The record's other parts may wait behind other keys for long.
+                if let Some(settlement) = self.settlement.take() {
+                    split.report_last_written(false);
+                    settlement.mark_settled();
+                }
+                self.settled = true;
+                return;
+            }
             DeliveryUnit::Part(..) => {}
             DeliveryUnit::Whole(_) if is_written => {
                 self.on_ack();
@@ -183,7 +192,7 @@ impl DeliveredRecord {
     pub(super) fn mark_settled(&mut self) {
         self.settled = true;
         if let DeliveryUnit::Part(split, _) = &self.record {
-            split.update_stages(|stages| stages.remove(self.stage));
+            split.update_stages(|parts| parts.stages.remove(self.stage));
         } else if let Some(history) = self.history {
             self.handle.state.context.breaker.on_record_recovered(history);
             self.report_recovery();
@@ -301,6 +310,16 @@ impl DeliveredRecord {
         reason: NackReason,
         location: RetryLocation,
     ) -> Disposition {
+        if self.probe.is_some() {
+            if let Some(symptom) = nack.symptom() {
+                self.handle.state.context.breaker.on_probe_failure(function, symptom);
+            }
+            self.forward_nack(nack, Disposition::Stale, reason, false);
+            return Disposition::Stale;
+        }
+        if let DeliveryUnit::Part(split, _) = &self.record {
+            split.report_last_written(location != RetryLocation::Subscription);
+        }
         if let Nack::NeverReachedHandler | Nack::TooOld(_) | Nack::Retry(Some(_)) = nack {
             self.attempts = self.attempts.saturating_sub(1);
         }
@@ -333,10 +352,13 @@ impl DeliveredRecord {
             return in_place;
         }
         // A rejected record releases its key immediately, without waiting for the dead letter. The exception is a sink
-        // in which the user stores positions: the next record's position must not pass the rejected record.
+        // in which the user stores positions: the next record's position must not pass the rejected record. A part
+        // without attempts does so too, because the dead letter is written only after the parts behind it.
         let is_passable = self.handle.settings().position_sink != PositionSink::User;
-        let settlement = self.settlement.take_if(|_| nack == Nack::Reject && is_passable);
-        let disposition = self.forward_nack(effective_nack, decided, reason);
+        let is_exhausted_part =
+            self.part_id().is_some() && nack.symptom().is_some() && decided == Disposition::DeadLetter;
+        let settlement = self.settlement.take_if(|_| (nack == Nack::Reject || is_exhausted_part) && is_passable);
+        let disposition = self.forward_nack(effective_nack, decided, reason, false);
         if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
             settlement.mark_settled();
         }
@@ -377,107 +399,31 @@ impl DeliveredRecord {
     /// `decided` is the result of `decide`, which does not consider whether this instance still holds the shard.
     fn in_place_disposition(&self, nack: Nack, decided: Disposition, location: RetryLocation) -> Option<Disposition> {
         let Self { handle: ShardHandle { state: shard, record_id, .. }, attempts, .. } = self;
+        let retries = &shard.context.settings.retries;
         let disposition =
             (location != RetryLocation::Subscription).then(|| shard.peek_disposition(*record_id, nack, decided))?;
         if let (RetryLocation::CallingStep, None, Disposition::Redeliver(backoff)) =
             (location, nack.requested_delay(), disposition)
         {
-            return Some(Disposition::Redeliver(backoff.min(step_retry_delay(*attempts))));
+            // Without a limit on attempts, jitter may have shortened the backoff.
+            let delay = retries.step_backoff(*attempts);
+            return Some(Disposition::Redeliver(if retries.has_attempt_limit() { delay } else { delay.min(backoff) }));
         }
         let is_blocked = location == RetryLocation::HoldingAdapterInOrder && !disposition.is_local();
         (is_blocked || matches!(disposition, Disposition::Redeliver(_))).then_some(disposition)
     }
 
-    /// Reports a failure to the circuit breaker, and checks whether the attempt is exempt because the sink may be at
-    /// fault (B2, B3). An exempt attempt does not count towards `max_attempts`, so that an outage does not turn good
-    /// records into dead letters.
-    ///
-    /// Returns the delay before the next attempt if this attempt is exempt. Returns `None` if the attempt counts, or if
-    /// the nack is not a failed attempt.
-    fn check_exemption(
-        &mut self,
-        function: UserFunction,
-        (nack, decided): (Nack, Disposition),
-        reason: &NackReason,
-        location: RetryLocation,
-    ) -> Option<Duration> {
-        let Self { handle: ShardHandle { state: shard, record_id, .. }, record, attempts, history, group, .. } = self;
-        let (context, settings) = (&shard.context, &shard.context.settings);
-        let (symptom, delay) = (nack.symptom()?, settings.retries.backoff(*attempts));
-        // A postponement says nothing about the sink.
-        if nack.requested_delay().is_some() {
-            return None;
-        }
-        // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
-        // exempt the failure, which could be caused by an outage.
-        if shard.assignment(record_id.generation()) == Assignment::Revoked {
-            return Some(delay);
-        }
-        let is_inherited_unsettled = shard.is_inherited_unsettled(*record_id);
-        if is_inherited_unsettled && shard.awaits_listed_records(record_id.generation()) {
-            context.breaker.on_skipping_acked_records();
-        }
-        let is_last_attempt = !decided.is_retry();
-        // An outage exempts a record that keeps its shard or a bounded read from ending only for a grace period (B3).
-        // This needs `max_attempts`: without a limit, counting the attempts would only lengthen the backoff.
-        let blocks_end = settings.retries.max_attempts.is_some() && shard.is_ending();
-        // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
-        // still do, because only the pause keeps an outage of all groups from making dead letters.
-        let has_attempt_limit = settings.retries.max_attempts.is_some_and(|limit| limit < u32::MAX);
-        let mut attempt = FailedAttempt {
-            group: if symptom == FailureSymptom::Error && !has_attempt_limit { *group } else { None },
-            function,
-            symptom,
-            records: 1,
-            is_inherited_unsettled,
-            sibling_history: None,
-            is_last_attempt,
-            blocks_end,
-            backoff: delay,
-        };
-        // The parts of a record count as one record towards an outage. Parts that a step retries in place keep separate
-        // histories, so that one part's failure does not make another part suspect.
-        let exemption = match record {
-            DeliveryUnit::Whole(_) => context.breaker.on_failure(attempt, history, reason),
-            DeliveryUnit::Part(split, _) if location == RetryLocation::CallingStep => {
-                let mut parts = lock(&split.outcomes);
-                attempt.sibling_history = parts.last_counted;
-                let exemption = context.breaker.on_failure(attempt, history, reason);
-                parts.last_counted =
-                    parts.last_counted.into_iter().chain(*history).max_by_key(|part| part.last_failure);
-                exemption
-            }
-            DeliveryUnit::Part(split, _) => {
-                context.breaker.on_failure(attempt, &mut lock(&split.outcomes).history, reason)
-            }
-        };
-        context.warn_if_sink_fails();
-        if nack == Nack::Unavailable {
-            shard.on_unavailable(function, reason);
-        }
-        if blocks_end && exemption.is_none() && context.breaker.is_open() {
-            context.warn_of_attempts_in_outage(&shard.id, reason);
-        }
-        match exemption? {
-            AttemptExemption::Outage(delay) => Some(delay),
-            AttemptExemption::NeedsOtherRecords => {
-                shard.discard_acks(
-                    record_id.generation(),
-                    AfterDiscard::Rewind,
-                    "no other records can show that the sink works",
-                );
-                Some(delay)
-            }
-            AttemptExemption::NoEvidence(delay) => {
-                context.warn_of_exempt_last_attempt(&shard.id, &record.sequence_number, reason);
-                Some(delay)
-            }
-        }
-    }
-
     /// Forwards a nack from a part to its split record, or from a whole record to its shard, and returns what happens
     /// to the record. Afterwards, dropping this delivery has no effect.
-    fn forward_nack(&mut self, nack: Nack, decided: Disposition, reason: NackReason) -> Disposition {
+    ///
+    /// `is_mostly_written` is `true` for a record of which most parts were acknowledged.
+    fn forward_nack(
+        &mut self,
+        nack: Nack,
+        decided: Disposition,
+        reason: NackReason,
+        is_mostly_written: bool,
+    ) -> Disposition {
         self.settled = true;
         let Self {
             handle: ShardHandle { state: shard, record_id, .. },
@@ -497,6 +443,9 @@ impl DeliveredRecord {
                 Disposition::Stale
             };
         }
+        if record_id.is_probe() {
+            return Disposition::Stale;
+        }
         // Copy a record that has to wait, so that it does not keep its whole page in memory.
         let record = if nack == Nack::TooOld(TooOld::Skip) { RetainedRecord::clone(record) } else { record.detached() };
         let nacked = NackedRecord {
@@ -507,6 +456,7 @@ impl DeliveredRecord {
             attempts: *attempts,
             history: *history,
             is_rejected: nack == Nack::Reject,
+            is_mostly_written,
             reason,
             dead_letter_error: None,
             settlement,
@@ -522,9 +472,6 @@ pub(super) struct SplitRecord {
     pub(super) whole: DeliveredRecord,
     /// Each part's share of the record's size, in bytes.
     pub(super) bytes_per_part: usize,
-    /// Whether any part has reached the sink. `Relaxed` suffices: only `drop` reads the flag, and the `Arc` orders the
-    /// stores of all parts before that read.
-    is_written: AtomicBool,
     pub(super) outcomes: Mutex<PartOutcomes>,
 }
 
@@ -534,7 +481,7 @@ impl SplitRecord {
         let mut outcomes = PartOutcomes { history: whole.history, ..PartOutcomes::default() };
         outcomes.stages.add(whole.stage, parts);
         let bytes_per_part = whole.record.bytes() / parts.max(1);
-        Self { whole, bytes_per_part, is_written: false.into(), outcomes: outcomes.into() }
+        Self { whole, bytes_per_part, outcomes: outcomes.into() }
     }
 
     /// Applies `update` to the stages of the open (unsettled) parts, and reports any change in the record's stage to
@@ -543,10 +490,10 @@ impl SplitRecord {
     ///
     /// Returns the record's stage, which is the minimum over its open parts. Returns `None` if a part has failed or no
     /// part is open.
-    pub(super) fn update_stages(&self, update: impl FnOnce(&mut PartStages)) -> Option<ResequenceStage> {
+    pub(super) fn update_stages(&self, update: impl FnOnce(&mut PartOutcomes)) -> Option<ResequenceStage> {
         let (whole, mut outcomes) = (&self.whole, lock(&self.outcomes));
         let before = outcomes.stages.min_stage();
-        update(&mut outcomes.stages);
+        update(&mut outcomes);
         let stage = outcomes.stages.min_stage().filter(|_| outcomes.worst_failure.is_none())?;
         if Some(stage) > before {
             _ = whole.handle.state.reach_stage(whole.handle.record_id, stage);
@@ -555,6 +502,34 @@ impl SplitRecord {
             whole.handle.state.reset_stage(whole.handle.record_id, stage, false);
         }
         Some(stage)
+    }
+
+    /// Tells the shard that the last written part is its newest ack, although the record is not acknowledged. Otherwise
+    /// a probe of an earlier record could overwrite that part (B3).
+    ///
+    /// The record then serves as the probe itself, which needs `split_each` to select the part, or a step that sees the
+    /// success of each part (`is_in_step`).
+    pub(super) fn report_last_written(&self, is_in_step: bool) {
+        let (shard, record_id) = (&self.whole.handle.state, self.whole.handle.record_id);
+        if shard.context.settings.retries.has_attempt_limit()
+            && (is_in_step || shard.context.pipeline.has_split_each.load(Relaxed))
+            && let Some(part) = { lock(&self.outcomes).last_written }
+        {
+            shard.on_part_acked(record_id, part);
+        }
+    }
+
+    /// Returns whether the open parts need no call, because a part has failed and the next delivery of the record
+    /// repeats them. If the record becomes a dead letter instead, they are its only chance to be written. That does not
+    /// apply to a sink that stores positions, which takes a record whole or not at all.
+    pub(super) fn is_abandoned(&self) -> bool {
+        let (outcomes, settings) = (lock(&self.outcomes), self.whole.handle.settings());
+        let goes_on = |failure: &FailedPart| match failure.decided {
+            Disposition::DeadLetter => failure.nack.symptom().is_some() || failure.nack == Nack::Reject,
+            _ => self.whole.probe.is_some(),
+        };
+        let is_passable = settings.position_sink == PositionSink::None || self.whole.probe.is_some();
+        outcomes.worst_failure.as_ref().is_some_and(|failure| !goes_on(failure) || !is_passable || outcomes.is_retried)
     }
 
     /// Records that a part at `stage` was nacked. If the record will be retried, its stage is reset, so that
@@ -592,18 +567,19 @@ impl Drop for SplitRecord {
     /// Resolves the whole record once its last part is gone: settles the record if no part was nacked, and otherwise
     /// forwards the most severe nack among the parts to the shard.
     fn drop(&mut self) {
+        self.report_last_written(self.open_parts().is_some());
         let outcomes = mem::take(self.outcomes.get_mut().unwrap_or_else(PoisonError::into_inner));
         let whole = &mut self.whole;
         whole.history = outcomes.history;
         SettlementNotifier::adopt_parts(&mut whole.settlement, outcomes.settlements);
         let Some(FailedPart { attempts, nack, mut decided, reason }) = outcomes.worst_failure else {
-            return whole.settle(*self.is_written.get_mut());
+            return whole.settle(outcomes.written > 0);
         };
         // A counted attempt outranks a postponement, but must not bring the postponed part back early.
         if let (Disposition::Redeliver(delay), Some(requested)) = (&mut decided, outcomes.requested_delay) {
             *delay = requested.min(MAX_REDELIVERY_DELAY).max(*delay);
         }
         whole.attempts = attempts;
-        whole.forward_nack(nack, decided, reason);
+        whole.forward_nack(nack, decided, reason, outcomes.written > outcomes.failed);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     config::redelivery::NackReason,
-    delivery::part_stages::PartStages,
+    delivery::part_stages::{PartRank, PartStages},
     state::{
         failures::{
             evidence::FailureHistory,
@@ -54,6 +54,11 @@ pub(super) struct PartOutcomes {
     pub(super) last_counted: Option<FailureHistory>,
     pub(super) settlements: Vec<SettlementNotifier>,
     pub(super) stages: PartStages,
+    /// The number of parts that were acknowledged, and of those that were nacked.
+    pub(super) written: usize,
+    pub(super) failed: usize,
+    /// The highest ID among the parts that were acknowledged or are in an `AckSet`.
+    pub(super) last_written: Option<u64>,
     /// Whether a part was nacked with attempts left, so that the record will be redelivered.
     pub(super) is_retried: bool,
     /// Whether a part is in a fold whose position is stored in a sink.
@@ -61,9 +66,19 @@ pub(super) struct PartOutcomes {
 }
 
 impl PartOutcomes {
+    pub(super) fn add_written(&mut self, rank: PartRank) {
+        self.written += 1;
+        self.add_to_set(rank);
+    }
+
+    pub(super) fn add_to_set(&mut self, rank: PartRank) {
+        self.last_written = self.last_written.max(Some(rank.id()));
+    }
+
     /// Records a nacked part, keeping only the most severe failure. The part's `settlement` notifier is kept until the
     /// whole record has an outcome.
     pub(super) fn add_failure(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {
+        self.failed += 1;
         self.settlements.extend(settlement);
         self.requested_delay = self.requested_delay.max(part.nack.requested_delay());
         if self.worst_failure.as_ref().is_none_or(|worst| part.severity() > worst.severity()) {

@@ -64,6 +64,11 @@ impl PartRank {
         self.first
     }
 
+    /// Returns whether the part with this `id` is this part, or was split from it.
+    pub(super) fn contains(self, id: u64) -> bool {
+        id.checked_sub(self.first).is_some_and(|distance| distance < self.width)
+    }
+
     /// Divides this range into `parts` consecutive ranges of equal width, one for each new part.
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
         let width = self.width / (parts as u64).max(1);

@@ -18,6 +18,7 @@ use crate::{
         delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
+        probe::Probe,
         shard_handle::ShardHandle,
     },
     error::KinesisError,
@@ -34,7 +35,7 @@ use crate::{
             tracker::RecordId,
         },
         queues::events::NackedRecord,
-        shard::Shard,
+        shard::{ProbeLease, Shard},
         traces,
     },
     types::{
@@ -140,6 +141,14 @@ impl Delivery {
         delivery
     }
 
+    /// Creates the delivery of an acknowledged record that tests a function (B3). It counts as the second attempt.
+    pub(crate) fn from_probe(shard: Arc<Shard>, lease: ProbeLease, record: RetainedRecord, probe: Arc<Probe>) -> Self {
+        let handle = ShardHandle { state: shard, record_id: lease.record_id, epoch: lease.epoch };
+        let mut delivered = Box::new(DeliveredRecord::new(handle, DeliveryUnit::Whole(record), 2));
+        (delivered.is_redelivery, delivered.probe) = (true, Some(probe));
+        Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
+    }
+
     /// Sets aside a record that exceeds `max_age` before its first delivery, as `action` specifies (A8).
     pub(crate) fn expire(mut self, action: TooOld, reason: NackReason) {
         self.acker.delivered.nack(Nack::TooOld(action), reason, RetryLocation::Subscription);
@@ -175,7 +184,7 @@ impl<T> Delivery<T> {
 
     /// Returns the ID of the shard that the record was read from.
     pub fn shard(&self) -> &ShardId {
-        &self.acker.delivered.handle.state.id
+        self.acker.delivered.shard_id()
     }
 
     /// Returns the sequence number, which is the record's position in its shard.
@@ -229,7 +238,8 @@ impl<T> Delivery<T> {
     /// returns 1.
     ///
     /// The count is local to this process and lasts as long as the shard's lease: it restarts at 1 after a restart, a
-    /// seek or a change of the shard's owner. Attempts during an [outage](Self::unavailable) do not count.
+    /// seek or a change of the shard's owner. Attempts during an [outage](Self::unavailable) do not count. An
+    /// acknowledged record that is repeated [to test the sink](crate::KinesisStream::max_attempts) returns 2.
     pub fn attempt(&self) -> u32 {
         self.acker.delivered.attempts
     }
@@ -543,7 +553,7 @@ impl<T> Delivery<T> {
             headers: acker.delivered.record.headers.clone(),
             partition_key: acker.delivered.record.partition_key().map(Box::from),
             stream: Arc::clone(&acker.delivered.handle.state.context.stream),
-            shard: acker.delivered.handle.state.id.clone(),
+            shard: acker.delivered.shard_id().clone(),
             sequence_number: acker.delivered.record.sequence_number.clone(),
             arrived_at: acker.delivered.record.arrived_at,
             aggregated: acker.delivered.record.aggregated.clone(),
@@ -554,7 +564,7 @@ impl<T> Delivery<T> {
     /// Returns a copy of the whole record, with its payload as Kinesis returned it.
     fn original_record(&self) -> Record {
         let shard = &self.handle().state;
-        self.acker.delivered.record.clone().into_record(Arc::clone(&shard.context.stream), shard.id.clone())
+        self.acker.delivered.record.clone().into_record(Arc::clone(&shard.context.stream), self.shard().clone())
     }
 
     /// Returns the size of the record in bytes, as Kinesis returned it. For a part, returns the part's share of that
@@ -636,6 +646,18 @@ impl<T> Delivery<T> {
     /// Returns `true` if another part of the delivery's record was nacked.
     pub(crate) fn has_failed_sibling(&self) -> bool {
         self.open_parts().is_none()
+    }
+
+    /// Returns `true` if this part needs no call, because another part has failed and the record comes again whole.
+    pub(crate) fn is_abandoned_part(&self) -> bool {
+        self.acker.split_record().is_some_and(|split| split.is_abandoned())
+    }
+
+    /// Returns `true` if this is a redelivery, and the record is given up if it fails.
+    #[inline]
+    pub(crate) fn is_last_retry(&self) -> bool {
+        self.is_redelivery()
+            && self.handle().settings().retries.max_attempts.is_some_and(|limit| limit <= self.attempt())
     }
 
     /// Returns the rank that orders this delivery among the parts of its record.

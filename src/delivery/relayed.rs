@@ -135,7 +135,7 @@ impl SourceLease {
     /// comes later. `has_successor_in` compares `latest` with the checkpoint of the shard's next owner.
     pub(crate) fn update_latest(&mut self, acker: &Acker) {
         let record_id = acker.delivered.handle.record_id;
-        if record_id > self.latest.0 {
+        if !record_id.is_probe() && (record_id > self.latest.0 || self.latest.0.is_probe()) {
             self.latest = (record_id, acker.delivered.record.sequence_number.clone());
         }
     }

@@ -21,6 +21,9 @@
 //! versions up to 0.1.7 ignore just that part.
 //!
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
+//!
+//! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record (B3).
+//! It is written only as the whole text, so versions that do not know it lose no other part.
 
 use std::fmt;
 
@@ -30,7 +33,7 @@ use crate::{
         Checkpoint,
         marks::{Marks, RepositionMark},
     },
-    types::sink_position::PositionOrder,
+    types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::PositionOrder},
 };
 
 const QUIET: &str = "quiet/1";
@@ -39,6 +42,7 @@ const MOVE: &str = "move/1";
 const FRONT: &str = "front/1";
 const BEGAN: &str = "began/1";
 const TENTATIVE: &str = "tentative/1";
+const ACKED: &str = "acked/1";
 const SEPARATOR: &str = "; ";
 
 /// The exclusive upper limit on the text's length in bytes. Stores may rely on this limit.
@@ -105,6 +109,11 @@ impl QuietMark {
         Self(if text.is_empty() { NO_MARKS.into() } else { text.into() })
     }
 
+    /// Returns the mark which says that `number` is the newest acknowledged record that `checkpoint` covers.
+    pub(crate) fn acked(number: &ExtendedSequenceNumber, checkpoint: &Checkpoint) -> Self {
+        Self(format!("{ACKED} {number} {checkpoint}").into())
+    }
+
     /// Returns the text to store, which is a single line of less than 256 bytes for Kinesis sequence numbers.
     ///
     /// With [`remember_acks`](crate::KinesisStream::remember_acks), the text has up to 400 bytes, and up to 3,400 bytes
@@ -133,6 +142,17 @@ impl fmt::Display for QuietMark {
 /// only if it was written with the row's current epoch and checkpoint.
 pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
+}
+
+/// Returns the newest acknowledged record that the checkpoint of `row` covers: the record in its `acked/1` mark, or else
+/// the checkpoint's own record.
+pub(crate) fn newest_ack(row: &Lease) -> Option<ExtendedSequenceNumber> {
+    let checkpoint @ Checkpoint::After(own) = row.checkpoint.as_ref()? else { return None };
+    let marked = row.quiet.as_ref().and_then(|mark| {
+        let (number, marked_checkpoint) = mark.0.strip_prefix(ACKED)?.strip_prefix(' ')?.split_once(' ')?;
+        Checkpoint::parse(&format!("after {number}")).filter(|_| marked_checkpoint == checkpoint.to_string())
+    });
+    Some(if let Some(Checkpoint::After(number)) = marked { number } else { own.clone() })
 }
 
 /// Parses the `text` that the lease `row` stores next to its checkpoint, and skips the parts that are outdated because
@@ -191,6 +211,26 @@ mod tests {
         lease::{LeaseKey, Seen},
         types::extended_sequence_number::ExtendedSequenceNumber,
     };
+
+    // B3. Rows hold these texts: a change of the first line means that version 1 is no longer read.
+    #[test]
+    fn the_newest_ack_is_the_marked_record_or_else_that_of_the_checkpoint() {
+        let table = [
+            ("acked/1 47:2 after 49", "47:2"),
+            ("acked/1 47 after 48", "49"),
+            ("acked/2 47 after 49", "49"),
+            ("acked/1 47:x after 49", "49"),
+            ("quiet/1 3 1767225600000 after 49", "49"),
+        ];
+        let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 0));
+        assert_eq!(QuietMark::acked(&ExtendedSequenceNumber::new("47", 2), &checkpoint).as_str(), table[0].0);
+        for (text, newest) in table {
+            let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_quiet(Some(text.into()));
+            assert_eq!(newest_ack(&row), None);
+            let row = row.with_checkpoint(Some(checkpoint.clone()));
+            assert_eq!(newest_ack(&row).unwrap().to_string(), newest, "{text}");
+        }
+    }
 
     // R14. Rows hold these texts: a change of the first line means that version 1 is no longer read.
     #[test]

@@ -420,27 +420,44 @@ impl SubscriptionContext {
         if !self.lifecycle.is_running() {
             return;
         }
-        let message = "a record keeps its last attempt: the sink may be down, so the record is given up only once a \
-                    later call has succeeded, or after the grace. Reject a record that no attempt can help";
-        let (error, grace) = (reason.redacted(), self.settings.outage_grace());
-        log_failure!(
-            self.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
-            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?grace, ?error, "{message}"
-        );
-    }
-
-    /// Warns that records which keep a closed shard or a bounded read from ending are using up their attempts during an
-    /// inferred outage (L12).
-    pub(crate) fn warn_of_attempts_in_outage(&self, shard: &ShardId, reason: &NackReason) {
-        let message = "failures use attempts again: no new record has failed for the grace period, and the failing \
-                    records block a closed shard or the end of a bounded read. If the sink is down, report that with \
-                    `unavailable`, or good records are given up";
+        let message = "a record keeps its last attempt: the sink may be down, so the record is given up only once \
+                    another record succeeds. Reject a record that no attempt can help";
         let error = reason.redacted();
         log_failure!(
             self.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
-            stream = %self.stream, consumer = %self.consumer, %shard, grace = ?self.settings.outage_grace(), ?error,
-            "{message}"
+            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?error, "{message}"
         );
+    }
+
+    /// Warns that failing records block `shard`, and that no probe can be sent because of `cause` (B3).
+    pub(crate) fn warn_of_missing_probe(&self, shard: &ShardId, cause: &str) {
+        let message = "no acknowledged record can test the sink: failing records block the shard, and are retried until \
+                    a record succeeds. If the sink is down, restore it. If the records are bad, reject them";
+        log_failure!(
+            self.warnings.severity(WarningCause::for_message(message).with_reason(cause)),
+            stream = %self.stream, consumer = %self.consumer, %shard, cause, "{message}"
+        );
+    }
+
+    /// Ends a job whose failing records have waited for evidence for `lasted`, and leaves them to its next run (B3).
+    pub(crate) fn fail_for_lack_of_evidence(
+        &self,
+        shard: &ShardId,
+        lasted: Duration,
+        failures: u32,
+        reason: &NackReason,
+    ) {
+        if !self.lifecycle.is_running() {
+            return;
+        }
+        tracing::error!(
+            stream = %self.stream, consumer = %self.consumer, %shard,
+            "no record can show whether the sink works: the failing records are left to the next run. If the sink is \
+             down, restore it, or raise `patience`. If the records are bad, reject them"
+        );
+        let (stream, reason) = (Arc::clone(&self.stream), reason.redacted().into());
+        let source = KinesisError::Sink { stream: Arc::clone(&stream), shard: shard.clone(), failures, reason };
+        self.fail(KinesisError::Lasting { stream, lasted, source: Arc::new(source) });
     }
 
     /// Warns that a step or a sink is cancelling its running calls because the drain timed out (L9).

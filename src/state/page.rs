@@ -16,7 +16,7 @@ use crate::{
     budget::ReadGrant,
     kinesis::PageRecords,
     state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
-    types::extended_sequence_number::ExtendedSequenceNumber,
+    types::{extended_sequence_number::ExtendedSequenceNumber, record::RetainedRecord},
     wire::{
         aggregate::{self, AggregateSummary},
         hash_keys::ShardHashRange,
@@ -78,6 +78,19 @@ pub(crate) struct Page {
     open_aggregate: Option<Box<OpenAggregate>>,
     grant: ReadGrant,
     _held: HeldBytes,
+}
+
+/// Returns the user record `number` if it is in the first of `records`.
+pub(crate) fn first_user_record(records: &PageRecords, number: &ExtendedSequenceNumber) -> Option<RetainedRecord> {
+    let sequence_number = number.sequence_number().clone();
+    let record = records.get(0).filter(|_| records.sequence_number(0) == Some(sequence_number.as_str()))?;
+    let entry = match aggregate::contents(&record.data) {
+        Some(contents) if contents.has_all_keys => {
+            OpenAggregate::new(sequence_number, &record, contents.user_records, number.sub_sequence_number()).take(None)
+        }
+        contents => PageEntry::new(record, sequence_number, contents),
+    };
+    if let PageEntry::Plain(record) = entry { Some(record.detached()) } else { None }
 }
 
 impl Page {

@@ -18,6 +18,7 @@
 //! - `ack_set_side`: the methods for `AckSet`s.
 //! - `ack_set_retries`: the backoff after a failed `AckSet`, and the detection of a lasting failure.
 //! - `inherited_acks`: the methods for `remember_acks`.
+//! - `probe_side`: the methods for delivering an acknowledged record again, as a probe.
 //! - `sink_side`: a sink's claims and position updates.
 //! - `lasting_sink_failure` and `claim_conflict`: the sink failures that need an operator.
 //! - `watchdog_side`: the methods for the watchdog.
@@ -45,6 +46,7 @@ mod lease_term;
 mod leave;
 mod nacked;
 mod order_side;
+mod probe_side;
 mod reader_side;
 mod shards;
 mod sink_side;
@@ -61,9 +63,10 @@ pub(crate) use crate::state::shard::{
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
     inner::{GenerationOver, Shard, ShardOpening},
-    lease_term::{TIMER_SLACK, remembered_acks::AfterDiscard},
+    lease_term::TIMER_SLACK,
     leave::LeaveReason,
     nacked::{Recipient, UnresolvedCause},
+    probe_side::ProbeLease,
     shards::Shards,
     store_op::StoreOp,
     store_side::{InFlightOp, NextOp, OpenCause, OpenedGeneration},

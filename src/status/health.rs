@@ -381,7 +381,7 @@ mod tests {
             awaited_for: Duration::ZERO,
             failure: None,
         };
-        StallAssessment { record, stalled_for: time, action: StallAction::None, outage: None }
+        StallAssessment { record, stalled_for: time, action: StallAction::None, outage: None, awaits_evidence: false }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {

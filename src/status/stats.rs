@@ -201,6 +201,9 @@ pub struct SinkFailure {
     /// The reason why delivery is paused, if it is.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) outage: Option<OutageKind>,
+    /// Whether records keep their last attempt until another record succeeds.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) awaits_evidence: bool,
 }
 
 impl fmt::Display for SinkFailure {
@@ -209,6 +212,8 @@ impl fmt::Display for SinkFailure {
         write!(f, "{summary} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
         if self.outage == Some(OutageKind::Inferred) {
             write!(f, ". {INFERRED_OUTAGE_ADVICE}")?;
+        } else if self.awaits_evidence && !self.is_paused {
+            write!(f, ". The records are retried until another record succeeds. {INFERRED_OUTAGE_ADVICE}")?;
         }
         Ok(())
     }

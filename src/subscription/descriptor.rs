@@ -530,21 +530,15 @@ impl KinesisStream {
     /// afterwards are poison records, and use up their attempts. If attempts are unlimited, all nacks for one key of
     /// [`group_by`](crate::Batches::group_by) count as one record, so that one key does not pause the others.
     ///
-    /// While fewer than ten records have failed, as on a nearly idle stream, a record's last attempt is not used up
-    /// until one of two things happens: the same function succeeds in a call that started after the record's first
-    /// failure, or no new record has started to fail for a grace period. The grace period is twice the maximum
-    /// [`retry_backoff`](Self::retry_backoff): 2 minutes by default. Meanwhile, a warning is logged, and the record is
-    /// retried with increasing backoff.
+    /// A record's last attempt counts only if the same function has succeeded for another record since the previous
+    /// attempt, so an outage of any length makes no dead letter. Until then, the record is retried, and the log and the
+    /// health say what it waits for. On a quiet stream, that is the next good record.
     ///
-    /// Inferring outages from failures has two drawbacks:
-    ///
-    /// - A run of poison records looks like an outage: after 500 in a row, a good record is delayed by about 45 s
-    ///   instead of 1 s. **Ten or more stall an open shard for good** if no good record can follow them, because they
-    ///   block every key of an ordered step or fill [`max_in_flight`](Self::max_in_flight). The log and the health
-    ///   report the stall. [`reject`](crate::Delivery::reject) avoids both.
-    /// - To keep bad records from blocking a closed shard or a bounded read forever, their failures count as attempts
-    ///   again once no new record has failed for 2 min. A longer outage can then turn good records into dead letters,
-    ///   even all records of a job. [`unavailable`](crate::Delivery::unavailable) avoids that.
+    /// If the failing records keep new ones from coming, as at the end of a shard or at
+    /// [`max_in_flight`](Self::max_in_flight), the newest acknowledged record is delivered again to test the sink. If
+    /// there is no such record, or it fails too, a bounded read ends with [`KinesisError::Lasting`] after
+    /// [`patience`](Self::patience), and any other subscription keeps waiting. [`reject`](crate::Delivery::reject)
+    /// gives a record up without waiting.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.settings.retries.max_attempts = Some(attempts);
         self
@@ -847,8 +841,7 @@ impl KinesisStream {
     /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change in how
     ///   [aggregated records](Self::refuse_aggregates) are read, or an owner without this setting;
     /// - with [`ack_on_drop`](Self::ack_on_drop): after a rewind, or if the subscription is dropped before its end;
-    /// - if a [`stop_at`](Self::stop_at) position lies among them, or if they are needed to distinguish a poison
-    ///   record from an outage, as when a record of a quiet stream still fails after ten seconds.
+    /// - if a [`stop_at`](Self::stop_at) position lies among them.
     ///
     /// The next reader delivers an unsettled record without repeating the newer, settled records of its key. The old
     /// record can therefore overwrite a newer value, unless the previous owner processed each key in order.
@@ -988,7 +981,8 @@ impl KinesisStream {
     ///
     /// This setting also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
     /// while the shard is at one of its limits or at its end, with a minimum of 10 s. The subscription then ends with
-    /// [`KinesisError::Invalid`].
+    /// [`KinesisError::Invalid`]. With the same minimum, it limits how long a bounded read waits for a success that
+    /// shows whether its failing records [are at fault](Self::max_attempts).
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
         self

@@ -27,7 +27,7 @@ use crate::{
     reading::read_ahead::PageStream,
     state::{
         page::{Page, page_entry::PageEntry},
-        shard::{AfterDiscard, ClockReading, DeliveryDecision, Shard, UnresolvedCause},
+        shard::{ClockReading, DeliveryDecision, Shard, UnresolvedCause},
     },
 };
 
@@ -244,14 +244,9 @@ impl Merge {
         match decision {
             DeliveryDecision::NotNow => self.park_current_page(),
             DeliveryDecision::AckMarkMismatch => {
-                shard.discard_acks(
-                    page.generation(),
-                    AfterDiscard::Continue,
-                    "the shard has other records, as after an expiry",
-                );
+                shard.discard_acks(page.generation(), "the shard has other records, as after an expiry");
             }
             DeliveryDecision::AlreadyAcked => {
-                shard.context.breaker.on_skipping_acked_records();
                 drop(page.peek().and_then(|position| page.take(position)));
                 if page.is_empty() {
                     self.end_turn();

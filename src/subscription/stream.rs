@@ -26,8 +26,9 @@ use crate::{
     reading::read_ahead::PageStream,
     state::{
         context::SubscriptionContext,
-        failures::{nack::Nack, probes::DeliveryFilter},
+        failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
         lifecycle::{CloseCause, abandoned_deliveries::StreamEnd},
+        progress::stage::ResequenceStage,
         queues::events::{NackedRecord, Redelivery, SubscriptionEvent},
         shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnresolvedCause, UnsettledSummary},
         watchdog::subscription_watch::IntendedWaits,
@@ -39,8 +40,10 @@ use crate::{
         final_settle_wait::{FinalSettleWait, ReadEndAction},
         merge::{Item, Merge},
         pause::Pauser,
+        prober::Prober,
         read_control::ReadControl,
         seek::Seeker,
+        solo::{Solo, SoloRecord, SoloStep},
         stats_handle::StatsHandle,
     },
     types::close_report::CloseReport,
@@ -93,6 +96,8 @@ pub struct Subscription {
     has_failed: bool,
     /// The `Loss` errors that a bounded read yields after all its records, at most one per shard (H7).
     final_losses: BTreeMap<ShardId, KinesisError>,
+    prober: Prober,
+    solo: Solo,
     coop: CoopYield,
     /// When the last item was delivered, if it was a record of the current page. See `read_clock`.
     delivered_at: Option<Instant>,
@@ -123,6 +128,8 @@ impl Subscription {
             has_redelivered: false,
             has_failed: false,
             final_losses: BTreeMap::new(),
+            prober: Prober::default(),
+            solo: Solo::default(),
             coop: CoopYield::default(),
             delivered_at: None,
             final_wait: FinalSettleWait::default(),
@@ -203,6 +210,10 @@ impl Subscription {
         // Ignore a hold-back request while closing: only an error and the end remain to be yielded, and a full step
         // needs both.
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
+            // A full step has calls that bring evidence, and it has not stopped polling.
+            if self.context.breaker.awaits_success() {
+                self.context.breaker.take_probe_request();
+            }
             return Poll::Pending;
         }
         loop {
@@ -212,7 +223,17 @@ impl Subscription {
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
-            let filter = self.context.breaker.delivery_filter(now);
+            let filter = match self.solo.is_active().then(|| self.solo.next_step(&self.shards, now)) {
+                None | Some(SoloStep::DeliverAsUsual) if self.poll_prober(now, cx) => continue,
+                None | Some(SoloStep::DeliverAsUsual) => self.context.breaker.delivery_filter(now),
+                Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
+                Some(SoloStep::Deliver(record)) => {
+                    let Some(item) = self.deliver_alone(record, now) else { continue };
+                    let item = Poll::Ready(Some(item));
+                    self.on_yield(&item, DeliveryFilter::ALL);
+                    return item;
+                }
+            };
             let mut ran_user_callback = false;
             let mut hides = |error: &KinesisError| {
                 ran_user_callback = true;
@@ -223,8 +244,9 @@ impl Subscription {
                 self.on_yield(&event, filter);
                 return event;
             }
-            // The user's callback may have blocked past the lease's expiry, so read the clock again.
-            if ran_user_callback {
+            // The user's callback may have blocked past the lease's expiry, so read the clock again. Also start again if a
+            // redelivery has just turned out to need the pipeline to itself.
+            if ran_user_callback || self.solo.is_active() && filter.allows_redeliveries {
                 continue;
             }
             if self.merge.has_page() && filter.allows_new {
@@ -249,6 +271,40 @@ impl Subscription {
         }
     }
 
+    /// Lets the prober serve a request for a probe (B3). Returns `true` if a probe has become the next record.
+    #[inline]
+    fn poll_prober(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
+        if !self.context.breaker.awaits_success() && !self.prober.is_active() {
+            return false;
+        }
+        let Some(probe) = self.prober.poll_probe(&self.context, &self.shards, now, cx) else { return false };
+        self.solo.start(SoloRecord::Probe(probe), now);
+        true
+    }
+
+    /// Turns a record whose turn has come into an item, unless it is not wanted any more.
+    #[cold]
+    fn deliver_alone(&mut self, record: SoloRecord, now: Instant) -> Option<Item> {
+        match record {
+            _ if !self.context.lifecycle.is_running() => None,
+            SoloRecord::Probe(probe) => probe.into_delivery(now).map(Ok),
+            SoloRecord::LastAttempt(_, nacked) => self.redeliver(Redelivery::Retry(nacked), now),
+        }
+    }
+
+    /// Returns whether the next attempt of a record is its last, and could fail only because the user's code nacks a
+    /// whole chunk. Behind a resequencer, a record cannot travel alone.
+    fn needs_solo(&mut self, nacked: &NackedRecord) -> bool {
+        let context = &self.context;
+        let Some(history) = nacked.history else { return false };
+        context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
+            && matches!(history.function, UserFunction::ManuallySettlingCode(_))
+            && context.last_stage() == ResequenceStage::DELIVERED
+            && !context.breaker.is_open()
+            && context.breaker.has_failed_with_others(history)
+            && self.solo.is_effective()
+    }
+
     /// Returns the current time. While a batch is being filled, consecutive records of a page reuse one clock reading
     /// instead of reading the clock for each record.
     #[inline]
@@ -264,7 +320,7 @@ impl Subscription {
     /// items again. Before it closes a bounded read whose records are all settled, returns each error in `final_losses`
     /// as `Ready(Some(_))`.
     fn poll_idle(&mut self, cx: &mut Context<'_>, filter: DeliveryFilter, now: Instant) -> Poll<Option<KinesisError>> {
-        let is_all_delivered = self.merge.is_empty() && self.context.is_finished();
+        let is_all_delivered = self.merge.is_empty() && self.context.is_finished() && !self.solo.is_active();
         if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
             // The coordinator may have declared the read finished just before the rewind, so make it decide again.
             self.context.events.set_finishing(false);
@@ -289,7 +345,9 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // Check again: if an event arrived or an outage ended just before the waker was registered, no task was woken.
-        if self.context.events.has_changed() || filter != self.context.breaker.delivery_filter(now) {
+        if self.context.events.has_changed()
+            || !self.solo.is_active() && filter != self.context.breaker.delivery_filter(now)
+        {
             return Poll::Ready(None);
         }
         self.coop = CoopYield::default();
@@ -374,6 +432,11 @@ impl Subscription {
                     self.final_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
                 }
                 SubscriptionEvent::Error(error) => return Poll::Ready(Some(Err(error))),
+                SubscriptionEvent::Redelivery(Redelivery::Retry(nacked)) if self.needs_solo(&nacked) => {
+                    let Some(shard) = self.shards.get(&nacked.shard) else { continue };
+                    self.solo.start(SoloRecord::LastAttempt(shard, nacked), now);
+                    return Poll::Pending;
+                }
                 SubscriptionEvent::Redelivery(redelivery) => {
                     if let Some(item) = self.redeliver(redelivery, now) {
                         self.has_redelivered = true;
@@ -382,6 +445,7 @@ impl Subscription {
                 }
                 SubscriptionEvent::End => {
                     self.merge.clear();
+                    (self.prober, self.solo) = Default::default();
                     return Poll::Ready(None);
                 }
             }

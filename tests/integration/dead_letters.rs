@@ -52,18 +52,23 @@ async fn a_dead_letter_holds_the_exact_record_and_its_origin_and_a_restart_does_
     let arrived = last.arrived_at();
     assert_eq!(last.attempt(), 2);
     last.nack_because("no such place");
-    // No other record shows that the sink works, so the last attempt is repeated until the grace period is over (B3).
+    // The last attempt is repeated until another record shows that the sink works (B3).
+    let good = broker.publisher().publish(STREAM, Outgoing::new("k", "good")).await.unwrap();
     let repeats = async {
         loop {
-            let again = record(&mut subscription).await;
-            assert_eq!(again.attempt(), 2);
-            again.nack_because("no such place");
+            let next = record(&mut subscription).await;
+            if next.payload() == "good" {
+                next.ack();
+            } else {
+                assert_eq!(next.attempt(), 2);
+                next.nack_because("no such place");
+            }
         }
     };
-    let settled = Some(Checkpoint::After(published.sequence_number().clone().into()));
+    let settled = Some(Checkpoint::After(good.sequence_number().clone().into()));
     tokio::select! {
         () = repeats => {}
-        () = eventually("the record is settled", async || checkpoint(&store).await == settled) => {}
+        () = eventually("the records are settled", async || checkpoint(&store).await == settled) => {}
     }
 
     let mut dead = broker.subscribe(quick(DEAD)).await.unwrap();

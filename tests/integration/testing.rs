@@ -284,6 +284,23 @@ async fn settings_apply_to_poison_records() {
     assert!(matches!(&error, KinesisError::AttemptsSpent { record, .. } if record.payload() == "poison"), "{error:?}");
 }
 
+// B3
+#[tokio::test(start_paused = true)]
+async fn a_record_that_always_fails_becomes_a_dead_letter_with_or_without_a_good_one() {
+    for payloads in [&["bad"][..], &["good", "bad"], &["bad", "good"]] {
+        let stream = KinesisStream::reliable("orders").dead_letter("dead");
+        let (orders, verdicts) = testing::subscription(payloads.iter().copied()).stream(stream).await;
+        orders.handle(4, async |order| if order.payload() == "bad" { Err("no stock") } else { Ok(()) }).await.unwrap();
+        let letters = verdicts.dead_letters();
+        let letters: Vec<_> = letters.iter().map(|dead| (dead.reason(), dead.attempts())).collect();
+        assert_eq!(letters, [("no stock", 5)], "{payloads:?}");
+        // A probe leaves the verdicts of its record alone.
+        if let Some(good) = payloads.iter().position(|payload| *payload == "good") {
+            assert_eq!(verdicts.attempts(good), [Verdict::Acked]);
+        }
+    }
+}
+
 // A8
 #[tokio::test(start_paused = true)]
 async fn old_records_are_passed_over_as_the_settings_say() {

@@ -21,3 +21,4 @@ mod reliable;
 mod service_rules;
 mod settling;
 mod sinks;
+mod verdicts;

@@ -145,6 +145,7 @@ impl<T> BatchBuilder<T> {
     pub(super) fn add(&mut self, delivery: Delivery<T>) -> bool {
         // Fast path: most records follow another record from the same page, and need no key or weight.
         if !self.runs_user_code()
+            && !delivery.is_redelivery()
             && let Some(waiting) = self.waiting.get_mut(self.last_index).filter(|waiting| waiting.len() + 1 < self.size)
             && let Some(last) = waiting.buffered.records.last()
             && !waiting.is_closed
@@ -171,6 +172,17 @@ impl<T> BatchBuilder<T> {
         {
             delivery.mark_regrouped();
             delivery.mark_in_group((hash >> 32) as u32);
+        }
+        if delivery.is_probe_for_position_sink() {
+            delivery.skip();
+            return false;
+        }
+        // These must not fail because of another record.
+        if delivery.is_probe() || delivery.is_last_retry() {
+            self.open_batch(&delivery, key, self.find_open_batch(&delivery, key));
+            self.waiting[self.last_index].buffered.push(delivery);
+            self.waiting[self.last_index].close(&self.stopped);
+            return true;
         }
         let closed_other = self.select_batch(&delivery, key, 1, weight);
         self.waiting[self.last_index].buffered.push(delivery);

@@ -33,7 +33,7 @@ impl<T> RefusedItem<T> {
     /// Returns whether the retry must not run, because the shard currently allows no calls or another part of the
     /// record has failed.
     fn is_retry_cancelled(&self) -> bool {
-        self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
+        self.overload.is_interrupted() || self.held.delivery.as_ref().is_some_and(Delivery::is_abandoned_part)
     }
 
     /// Returns whether to end the backoff early, because the retry is cancelled or the record has exceeded `max_age`.
@@ -54,7 +54,7 @@ impl<T> RefusedItem<T> {
         if is_cancelled {
             // Only an item without a failed attempt can wait out a suspension. For an item that has failed, a
             // suspension ends the retries (A14).
-            if self.saved_attempts.is_none() && delivery.handle().is_suspended() && !delivery.has_failed_sibling() {
+            if self.saved_attempts.is_none() && delivery.handle().is_suspended() && !delivery.is_abandoned_part() {
                 return work.suspend(self.slot, delivery);
             }
             nack_unstarted(delivery);

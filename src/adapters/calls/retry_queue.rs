@@ -28,7 +28,7 @@ use crate::{
 /// while the shard is suspended.
 pub(super) fn should_skip_call<T>(delivery: &Delivery<T>) -> bool {
     let status = delivery.handle().status();
-    delivery.has_failed_sibling() || status.assignment == Assignment::Revoked || status.is_suspended
+    delivery.is_abandoned_part() || status.assignment == Assignment::Revoked || status.is_suspended
 }
 
 /// A delivery that waits for its retry. Dropping it nacks the delivery.

@@ -239,7 +239,9 @@ impl<I> Slots<I> {
         self.turns.invalidate_cache();
         self.taken += 1;
         shard.held += 1;
-        shard.last_started = shard.last_started.max(record_id);
+        if !record_id.is_probe() {
+            shard.last_started = shard.last_started.max(record_id);
+        }
         if shard.held == 1 {
             self.holders += 1;
             if !self.has_timeout {

@@ -32,7 +32,7 @@ impl<T> KeyWaiter<T> {
     /// Returns whether this entry is a part of a record of which another part has failed.
     pub(super) fn has_failed_sibling(&self) -> bool {
         let Self::Delivery { buffered, .. } = self else { return false };
-        buffered.delivery.as_ref().is_some_and(Delivery::has_failed_sibling)
+        buffered.delivery.as_ref().is_some_and(Delivery::is_abandoned_part)
     }
 
     /// If another part of this delivery's record has failed, nacks the delivery and replaces it with a placeholder. The
@@ -40,7 +40,7 @@ impl<T> KeyWaiter<T> {
     pub(super) fn nack_if_sibling_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
         if let Self::Delivery { buffered, .. } = self
             && let Some(delivery) = &mut buffered.delivery
-            && delivery.has_failed_sibling()
+            && delivery.is_abandoned_part()
         {
             *self = Self::Placeholder(delivery.track_outcome(watch, queue));
         }
@@ -52,8 +52,20 @@ pub(super) enum StartKind {
     Keyless,
     /// The delivery's first future. The delivery has made the key queue with this ID busy.
     InQueue(u64),
+    /// The future of a probe, whose key has the queue with this ID. A probe does not wait in that queue.
+    Probe(u64),
     /// A retry, for which the key queue has stayed busy.
     Retry(Box<StepRetryState>, BusyQueue),
+}
+
+impl StartKind {
+    pub(super) fn queue_id(&self) -> Option<u64> {
+        match self {
+            Self::Keyless => None,
+            Self::InQueue(queue) | Self::Probe(queue) => Some(*queue),
+            Self::Retry(_, queue) => queue.as_ref().map(|tracked| tracked.queue_id),
+        }
+    }
 }
 
 /// A delivery that waits only for a slot. Dropping it nacks the delivery.

@@ -159,10 +159,11 @@ impl<T> Resequencer<T> {
                 match source.as_mut().poll_next(cx) {
                     Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error))),
                     Poll::Ready(Some(Ok(mut delivery))) => {
-                        let Some(arrival) = self.advance_stage(&mut delivery) else {
-                            return Poll::Ready(Some(Ok(OrderedRecord::Single(delivery))));
-                        };
-                        self.hold(delivery, arrival);
+                        match self.advance_stage(&mut delivery) {
+                            Some(arrival) => self.hold(delivery, arrival),
+                            None if delivery.is_probe_past_its_target() => delivery.skip(),
+                            None => return Poll::Ready(Some(Ok(OrderedRecord::Single(delivery)))),
+                        }
                         continue;
                     }
                     Poll::Ready(None) => {
@@ -205,7 +206,8 @@ impl<T> Resequencer<T> {
         let arrival =
             delivery.move_to_stage(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
-        (arrival != StageArrival::InOrder || has_lane()).then_some(arrival)
+        // A probe is older than every record that it could wait for.
+        ((arrival != StageArrival::InOrder || has_lane()) && !delivery.is_probe()).then_some(arrival)
     }
 
     /// Adds a delivery that cannot pass yet to its shard's lane. A stale delivery is nacked instead, along with the

@@ -181,7 +181,8 @@ where
         if let Some(first) = chunk.first() {
             first.handle().report(StepEvent::BatchStarted);
         }
-        let singles = self.take_timed_out_rows(&mut chunk);
+        let mut singles = self.take_timed_out_rows(&mut chunk);
+        singles.extend(chunk.extract_if(.., |row| row.is_probe()));
         self.state = self.advance(SubBatches::from_chunk(chunk, singles, self.id), now);
     }
 
@@ -253,7 +254,12 @@ where
         if let Some(delay) = sub_batches.take_overload_delay(&mut self.capacity, now) {
             return delayed(sub_batches, self.capacity.pacer.retry_time(delay.until));
         }
-        sub_batches.filter_next(|rows| self.gate.admit(rows));
+        sub_batches.filter_next(|rows| {
+            if let Some(probe) = rows.pop_if(|row| row.is_outdated_probe() || row.is_probe_for_position_sink()) {
+                probe.skip();
+            }
+            self.gate.admit(rows);
+        });
         if sub_batches.is_searching_for_poison()
             && let Err(until) = self.halving_throttle.admit(now)
         {

@@ -10,9 +10,9 @@
 //! **A sink that stores positions receives a sub-batch only once all earlier records are settled** (Z4), and its
 //! sub-batches consist of whole records.
 //!
-//! **With `in_order`, no later record can succeed while a record fails,** so the breaker would wait for its whole
-//! grace period for each poison record (B3). [`PoisonSearch`] and [`TrialScheduler`] find other evidence that the sink
-//! works.
+//! **With `in_order`, no later record can succeed while a record fails,** so each poison record would need a probe,
+//! which a sink that stores positions never gets (B3). [`PoisonSearch`] and [`TrialScheduler`] find other evidence that
+//! the sink works.
 //!
 //! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
 //! records. The caller [removes](SubBatches::filter_next) the records that must not be passed to the handler.
@@ -34,6 +34,7 @@ use crate::{
         calls::{handler_error::FailureClass, timeout_failure},
     },
     config::{
+        position_sink::PositionSink,
         redelivery::NackReason,
         timing::{
             ASSIGNMENT_RECHECK_INTERVAL, BATCH_CLONE_TIMEOUT, CLONE_RECHECK_INTERVAL, LATE_CLONE_RECHECK_INTERVAL,
@@ -161,8 +162,8 @@ impl<T> SubBatches<T> {
     }
 
     /// Creates the state that takes one chunk of `process_chunks` through its handler calls. It starts with the whole
-    /// chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`, which are rows whose
-    /// last attempt timed out alone.
+    /// chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`, which are probes,
+    /// and rows whose last attempt timed out alone.
     pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, singles: Vec<Delivery<T>>, step: StepId) -> Self {
         let mut sub_batches = Self::new(Batch::from_deliveries(chunk), step, None, false);
         sub_batches.kind = BatchKind::Chunk;
@@ -207,6 +208,11 @@ impl<T> SubBatches<T> {
     /// Returns the record of the last call, if that call had a single item and timed out.
     pub(super) fn timed_out_alone(&self) -> Option<RecordKey> {
         if let CallResultKind::TimedOut { alone } = self.last_result { alone } else { None }
+    }
+
+    /// Returns whether failed records wait here for their next attempt.
+    pub(super) fn awaits_retry(&self) -> bool {
+        self.retry.is_some() && self.pending_action.is_none()
     }
 
     /// Returns whether no item is left to call, retry or settle.
@@ -530,7 +536,9 @@ impl<T> SubBatches<T> {
             report_batch_nack(&mut sub_batch.deliveries, reason);
         }
         let acceptance = SinkAcceptance::from_outcomes(&sub_batch, &item_outcomes);
-        let is_poison = self.detect_poison(&item_outcomes);
+        let gets_no_probe = |first: &Delivery<T>| first.handle().settings().position_sink == PositionSink::User;
+        let is_poison = self.detect_poison(&item_outcomes)
+            && (self.ordered_sink.is_some() || sub_batch.deliveries.first().is_some_and(gets_no_probe));
         let mut done = Vec::with_capacity(sub_batch.len());
         // The items that get another call here, each with a flag that is true if the item was refused and did not fail.
         let mut to_retry = Vec::new();
@@ -567,14 +575,14 @@ impl<T> SubBatches<T> {
     }
 
     /// Feeds a call's outcomes to the poison search. Returns whether they show that the failed record is poison, which
-    /// applies only with `in_order`. A call in which items were only refused is ignored. The evidence is that a batch
+    /// counts only with `in_order` or `resume_from`. A call in which items were only refused is ignored. The evidence is that a batch
     /// failed, an earlier half of it succeeded, and this call then failed, so the sink is not down.
     fn detect_poison(&mut self, item_outcomes: &[BatchItemOutcome]) -> bool {
         let has_succeeded = item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done);
         if !has_succeeded && !item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(..))) {
             return false;
         }
-        self.poison_search.on_call_result(has_succeeded) && self.ordered_sink.is_some()
+        self.poison_search.on_call_result(has_succeeded)
     }
 
     /// Nacks a failed item. Returns the item and its backoff if it stays with this step for its next attempt, and

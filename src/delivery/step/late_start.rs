@@ -86,6 +86,9 @@ impl StartFrontiers {
     /// drain, because the checkpoint cannot pass them.
     #[inline]
     pub(crate) fn advance_to(&mut self, record: RecordKey) {
+        if record.record_id.is_probe() {
+            return;
+        }
         let frontier =
             self.0.entry(record.shard).or_insert(StartFrontier { last_started: record, fill_gaps_until: None });
         if frontier.last_started.precedes(&record) {

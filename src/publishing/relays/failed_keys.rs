@@ -70,6 +70,10 @@ impl<T> FailedKeys<T> {
     /// Records that the record or part at `position` was nacked, which blocks the later records of `key`. It counts as
     /// missing until its redelivery is sent, or until `forget_missing` removes it.
     pub(super) fn mark_missing(&mut self, key: u64, position: SourceOffset) {
+        // A probe is not redelivered.
+        if position.record_id.is_probe() {
+            return;
+        }
         let key = self.0.entry(key).or_insert_with(|| FailedKey { missing: BTreeMap::new(), waiting: BTreeMap::new() });
         let mut parts = key.missing.remove(&position.record_id).map(|missing| missing.parts).unwrap_or_default();
         parts.insert(position.rank);
@@ -80,7 +84,8 @@ impl<T> FailedKeys<T> {
     /// delivery has failed (`FailureAhead::PartOfSameDelivery`), or an earlier record of the key has failed and awaits
     /// its redelivery (`FailureAhead::EarlierRecord`).
     pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
-        let missing = &self.0.get(&key)?.missing;
+        // A probe precedes the failed records of its key, whatever its id.
+        let missing = &self.0.get(&key).filter(|_| !position.record_id.is_probe())?.missing;
         if missing.get(&position.record_id).is_some_and(|own| own.last_failed.is_sibling_of(position)) {
             return Some(FailureAhead::PartOfSameDelivery);
         }

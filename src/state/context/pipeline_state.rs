@@ -8,9 +8,13 @@ use std::sync::{
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use crate::state::{
-    lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
-    waiting_shards::WaitingShards,
+use crate::{
+    state::{
+        lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
+        progress::{stage::ResequenceStage, tracker::AckedRecord},
+        waiting_shards::WaitingShards,
+    },
+    types::id::ShardId,
 };
 
 /// The shape of the pipeline and the work in flight in it. Used to decide when to flush, settle and end.
@@ -34,6 +38,10 @@ pub(crate) struct PipelineState {
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a `split_each`.
     pub(crate) has_split_each: AtomicBool,
+    /// Whether any record has been inserted into an `AckSet`, by a fold or by the user.
+    pub(crate) has_sets: AtomicBool,
+    /// The newest acknowledged record of the shard that has most recently ended here with such a record.
+    pub(crate) last_ack_of_ended_shard: Mutex<Option<(ShardId, AckedRecord)>>,
     /// Whether an error has overtaken parts that `split_each` was holding back.
     pub(crate) has_overtaken_parts: AtomicBool,
     /// Whether the last record went into a batch and the stream will be polled again immediately, with no user code in
@@ -51,6 +59,11 @@ pub(crate) struct PipelineState {
 }
 
 impl PipelineState {
+    /// Returns the highest resequencing stage that any delivery has reached.
+    pub(crate) fn reached_stage(&self) -> ResequenceStage {
+        ResequenceStage(self.last_stage.load(Ordering::Relaxed))
+    }
+
     /// Returns whether the last step guarantees that its dead letters are written, so that a drain waits for them (A7).
     pub(crate) fn awaits_dead_letters(&self) -> bool {
         self.ends_in_handle.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)

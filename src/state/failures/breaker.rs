@@ -4,20 +4,23 @@
 //!
 //! A record is *suspected poison* if the function in which it failed has since succeeded in a call that started after
 //! the record's first failure (see [`evidence`](super::evidence)). Such a record does not count towards an outage, and
-//! its failures use up its attempts. If its last attempt may have hit an outage, that attempt counts only if it started
-//! after the success. So a run of poison records opens the breaker once, and the records are then given up.
+//! its failures use up its attempts. So a run of poison records opens the breaker only once.
+//!
+//! **A last attempt counts only if the function has succeeded since the record's previous attempt.** Otherwise the
+//! record waits for that evidence, without a time limit.
 
-use std::ops::RangeInclusive;
+use std::{collections::VecDeque, ops::RangeInclusive};
 
 use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
         redelivery::NackReason,
-        timing::{FAILURE_RETENTION, MAX_OUTAGE_BACKOFF},
+        timing::{FAILURE_RETENTION, MAX_OUTAGE_BACKOFF, REPEAT_PROBE_INTERVAL},
     },
     state::failures::{
         evidence::{FailureHistory, FailureTick, ObservedSuccess, UserFunction},
+        evidence_wait::{EvidenceSource, EvidenceWait, ProbeRequest, WaitStatus},
         probes::{DeliveryFilter, OutageProbes},
         streak::{FailureSymptom, FunctionFailureStreak},
     },
@@ -27,6 +30,9 @@ use crate::{
 /// The maximum number of functions to track. A limit is needed because a program may create a new step for each chunk
 /// of records.
 const MAX_TRACKED_FUNCTIONS: usize = 64;
+
+/// The number of ended streaks of several records that each function remembers.
+const MAX_SHARED_STREAKS: usize = 1_024;
 
 /// Describes a failed attempt to the breaker.
 #[derive(Clone, Copy, Debug)]
@@ -45,9 +51,6 @@ pub(crate) struct FailedAttempt {
     pub(crate) sibling_history: Option<FailureHistory>,
     /// Whether the record is given up if this attempt counts.
     pub(crate) is_last_attempt: bool,
-    /// Whether the record keeps a closed shard or a bounded read from ending. If so, an outage exempts its attempts
-    /// only for the grace period (B3), because the records that could end the outage may be waiting for this record.
-    pub(crate) blocks_end: bool,
     /// The normal backoff before the next attempt.
     pub(crate) backoff: Duration,
 }
@@ -60,9 +63,6 @@ pub(crate) enum AttemptExemption {
     Outage(Duration),
     /// This was the record's last attempt, and no success has shown that the function works.
     NoEvidence(Duration),
-    /// The record was inherited as unsettled, and only the already acknowledged records around it, which were skipped,
-    /// could show that the function works (A17).
-    NeedsOtherRecords,
 }
 
 /// The breaker's state for one function that has failed.
@@ -78,6 +78,11 @@ struct FunctionHealth {
     /// range has succeeded since. Such a success confirms that the streak was not a run of poison records, so the
     /// streak's other records are not suspected of being poison.
     last_outage: Option<(RangeInclusive<FailureTick>, bool)>,
+    /// The tick ranges of the last streaks in which several records failed.
+    shared_streaks: VecDeque<RangeInclusive<FailureTick>>,
+    /// When a last attempt was first exempted since the last success.
+    exempted_since: Option<Instant>,
+    wait: Option<EvidenceWait>,
 }
 
 impl FunctionHealth {
@@ -101,11 +106,26 @@ impl FunctionHealth {
         self.streak.as_ref().is_some_and(FunctionFailureStreak::is_open)
     }
 
+    /// Records that a last attempt does not count for lack of evidence. Returns how long such records have waited.
+    fn exempt_last_attempt(&mut self, now: Instant) -> Duration {
+        if let Some(streak) = &mut self.streak {
+            streak.has_exempted_last_attempt = true;
+        }
+        now - *self.exempted_since.get_or_insert(now)
+    }
+
     /// Ends the function's current streak of failures, and stores it as `last_outage` if it counted as an outage.
     /// `clock` is the breaker's logical time, which counts failures. Returns the streak's start time if it had opened
     /// the breaker.
     fn end_streak(&mut self, clock: FailureTick) -> Option<Instant> {
-        let streak = self.streak.take().filter(FunctionFailureStreak::is_open)?;
+        let streak = self.streak.take()?;
+        if streak.has_several_records() {
+            self.shared_streaks.truncate(MAX_SHARED_STREAKS - 1);
+            self.shared_streaks.push_front(streak.first_failure..=clock);
+        }
+        if !streak.is_open() {
+            return None;
+        }
         self.last_outage = Some((streak.first_failure..=clock, false));
         Some(streak.since)
     }
@@ -115,12 +135,15 @@ impl FunctionHealth {
 /// `max_attempts`.
 #[derive(Debug)]
 pub(super) struct Breaker {
-    /// How long a record's last attempt may be repeated while waiting for a success or a detected outage.
-    grace_period: Duration,
+    /// The longest `retry_backoff`.
+    max_backoff: Duration,
     seed: u64,
     clock: FailureTick,
     /// The latest delivery tick of any acknowledged record.
     last_acked: FailureTick,
+    /// When a record last failed for the first time, the breaker opened, a handler reported an outage, or a probe
+    /// succeeded.
+    last_news_at: Option<Instant>,
     /// The functions that have failed, with the most recent failure last.
     functions: Vec<FunctionHealth>,
     /// The probe schedule. `Some` while the breaker is open.
@@ -128,14 +151,14 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a closed circuit breaker. `grace_period` limits how long a last attempt is repeated while waiting for a
-    /// success, and `seed` seeds the jitter of the probes.
-    pub(super) fn new(grace_period: Duration, seed: u64) -> Self {
+    /// Creates a closed circuit breaker. `seed` seeds the jitter of the probes.
+    pub(super) fn new(max_backoff: Duration, seed: u64) -> Self {
         Self {
-            grace_period,
+            max_backoff,
             seed,
             clock: FailureTick::default(),
             last_acked: FailureTick::default(),
+            last_news_at: None,
             functions: Vec::new(),
             probes: None,
         }
@@ -149,9 +172,8 @@ impl Breaker {
     /// appears to be down.
     ///
     /// Returns the exemption if the attempt must not count towards `max_attempts`, or `None` if it counts. An attempt
-    /// is exempt if it may have hit an outage (`AttemptExemption::Outage`), if it is the last attempt and no success
-    /// has shown that the function works (`AttemptExemption::NoEvidence`), or if only records that were skipped as
-    /// already acknowledged could show that (`AttemptExemption::NeedsOtherRecords`).
+    /// is exempt if it may have hit an outage (`AttemptExemption::Outage`), or if it is the last attempt and no success
+    /// since the previous attempt has shown that the function works (`AttemptExemption::NoEvidence`).
     pub(super) fn on_failure(
         &mut self,
         attempt: FailedAttempt,
@@ -159,72 +181,148 @@ impl Breaker {
         reason: &NackReason,
         now: Instant,
     ) -> Option<AttemptExemption> {
-        let FailedAttempt {
-            function,
-            symptom,
-            records,
-            group,
-            is_inherited_unsettled,
-            sibling_history,
-            is_last_attempt,
-            blocks_end,
-            backoff,
-        } = attempt;
+        let FailedAttempt { function, is_last_attempt, backoff, .. } = attempt;
+        let is_declared = attempt.symptom == FailureSymptom::Unavailable;
         let index = self.touch_function(function);
-        let health = &mut self.functions[index];
+        self.clock.0 += 1;
+        let (tick, health) = (self.clock, &mut self.functions[index]);
+        health.failure_since_success = Some((tick, now));
         // Count the attempt if the record failed in another function before and a later record has been acknowledged
         // since. Otherwise a record that fails in one function after another would wait for new evidence in each of
         // them.
-        let has_failed_elsewhere = history.is_some_and(|history| history.function != function && history.has_later_ack);
-        if has_failed_elsewhere && symptom != FailureSymptom::Unavailable && !health.is_open() {
+        if let Some(history) = history.as_mut().filter(|history| history.function != function && history.has_later_ack)
+            && !is_declared
+            && !health.is_open()
+        {
+            history.require_success_after(tick);
             return None;
         }
+        if is_declared || history.is_none() {
+            self.last_news_at = Some(now);
+        }
         history.take_if(|history| history.function != function || health.was_in_outage(*history));
-        if let Some(history) =
-            history.filter(|history| symptom != FailureSymptom::Unavailable && health.is_suspected_poison(*history))
-        {
-            return (!history.has_later_success && is_last_attempt)
-                .then_some(AttemptExemption::Outage(backoff.min(MAX_OUTAGE_BACKOFF)));
+        let history = history.get_or_insert(FailureHistory::new(function, tick));
+        let is_suspect = !is_declared && health.is_suspected_poison(*history);
+        let until_probe = if is_suspect { None } else { self.extend_streak(index, attempt, history, reason, now) };
+        let exemption = match until_probe {
+            Some(until_probe) => Some(AttemptExemption::Outage(backoff.max(until_probe).min(MAX_OUTAGE_BACKOFF))),
+            None if is_last_attempt && !history.has_later_success => {
+                let waited = self.functions[index].exempt_last_attempt(now);
+                // The delay doubles with each repeat, but an ordered shard stays stopped for up to one delay after the
+                // outage ends.
+                Some(AttemptExemption::NoEvidence(backoff.max(waited.min(self.max_backoff / 2))))
+            }
+            None => None,
+        };
+        if exemption.is_none() || history.has_later_success {
+            history.require_success_after(tick);
         }
-        self.clock.0 += 1;
-        let tick = self.clock;
-        health.failure_since_success = Some((tick, now));
-        let streak = health.streak.get_or_insert_with(|| FunctionFailureStreak::new(tick, self.grace_period, now));
-        let is_in_streak =
-            |earlier: FailureHistory| earlier.function == function && earlier.last_failure >= streak.first_failure;
-        let is_counted = history.is_some_and(is_in_streak) || sibling_history.is_some_and(is_in_streak);
-        history
-            .get_or_insert(FailureHistory {
-                function,
-                first_failure: tick,
-                last_failure: tick,
-                has_later_success: false,
-                has_later_ack: false,
-            })
-            .last_failure = tick;
-        if is_inherited_unsettled && !is_counted {
-            streak.grew_at = now;
-        }
-        let new_records = if is_counted || is_inherited_unsettled { 0 } else { records };
-        streak.record_failure(symptom, new_records, reason, now);
-        streak.count_towards_outage(new_records, group);
+        exemption
+    }
+
+    /// Adds the failure that has just advanced the clock to the streak of the function at `index`. Returns the time
+    /// until the next probe if the streak holds the breaker open.
+    fn extend_streak(
+        &mut self,
+        index: usize,
+        attempt: FailedAttempt,
+        history: &mut FailureHistory,
+        reason: &NackReason,
+        now: Instant,
+    ) -> Option<Duration> {
+        let (tick, is_declared) = (self.clock, attempt.symptom == FailureSymptom::Unavailable);
+        let streak = self.functions[index].streak.get_or_insert_with(|| FunctionFailureStreak::new(tick, now));
+        let is_in_streak = |earlier: FailureHistory| {
+            earlier.function == attempt.function && earlier.last_failure >= streak.first_failure
+        };
+        let is_counted = is_in_streak(*history) || attempt.sibling_history.is_some_and(is_in_streak);
+        history.last_failure = tick;
+        let new_records = if is_counted || attempt.is_inherited_unsettled { 0 } else { attempt.records };
+        streak.record_failure(attempt.symptom, new_records, reason, now);
+        streak.count_towards_outage(new_records, attempt.group);
+        let was_open = streak.is_open();
         streak.open_if_due(tick, now);
-        let mut until_probe = Duration::ZERO;
-        if streak.is_open() {
-            let probes = self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now));
-            until_probe = probes.on_failure(symptom == FailureSymptom::Unavailable, now);
+        // The small probes of an outage may find a good record among those that have failed together.
+        if streak.is_open() && !was_open {
+            self.last_news_at = Some(now);
         }
-        if is_inherited_unsettled && streak.needs_other_records() {
-            Some(AttemptExemption::NeedsOtherRecords)
-        } else if blocks_end && streak.has_outlasted_grace() {
-            None
-        } else if streak.is_open() {
-            Some(AttemptExemption::Outage(backoff.max(until_probe).min(MAX_OUTAGE_BACKOFF)))
-        } else if is_last_attempt {
-            streak.exempt_last_attempt(backoff, now).map(AttemptExemption::NoEvidence)
-        } else {
-            None
+        streak.is_open().then(|| {
+            self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now)).on_failure(is_declared, now)
+        })
+    }
+
+    /// Records that the record with this `history` waits for evidence from `source`, after an exempt attempt.
+    ///
+    /// Returns `None` if the wait needs no help: the evidence has come during the attempt, new records are still being
+    /// tried, or a handler still reports an outage.
+    pub(super) fn await_evidence(
+        &mut self,
+        history: FailureHistory,
+        source: EvidenceSource,
+        now: Instant,
+    ) -> Option<WaitStatus> {
+        // An open breaker lets new records through only now and then, whatever the backoff is.
+        let quiet_time = if self.is_open() { Duration::MAX } else { 2 * self.max_backoff }.min(REPEAT_PROBE_INTERVAL);
+        if self.last_news_at.is_some_and(|at| now - at < quiet_time) {
+            return None;
         }
+        let health = self.health_mut(history.function)?;
+        (health.is_open() || health.last_success < history.needs_success_after)
+            .then(|| health.wait.get_or_insert_default().on_failure(source, now))
+    }
+
+    /// Records that the subscription is being polled, and takes a request for a probe.
+    pub(super) fn take_probe_request(&mut self) -> Option<ProbeRequest> {
+        self.functions.iter_mut().find_map(|health| health.wait.as_mut()?.on_poll())
+    }
+
+    /// Returns whether a requested probe is still needed, because `function` has not succeeded since.
+    pub(super) fn needs_probe(&self, function: UserFunction) -> bool {
+        self.functions.iter().any(|health| health.function == function && health.wait.is_some())
+    }
+
+    /// Records that a requested probe is over. `exists` is `false` if there was no record to send.
+    pub(super) fn on_probe_ended(&mut self, function: UserFunction, exists: bool, now: Instant) {
+        match self.health_mut(function).and_then(|health| health.wait.as_mut()) {
+            Some(wait) => wait.on_probe_failed(exists, now),
+            // The probe has succeeded. Records whose attempts were too early for it share the next one.
+            None => self.last_news_at = Some(now),
+        }
+    }
+
+    /// Records that an acknowledged record has failed in `function`, when it was delivered again as a probe.
+    ///
+    /// A panic for such a record says as much as panics for ten new records, which order may keep from the function
+    /// (A15).
+    pub(super) fn on_probe_failure(&mut self, function: UserFunction, symptom: FailureSymptom, now: Instant) {
+        if symptom == FailureSymptom::Unavailable {
+            self.last_news_at = Some(now);
+        } else if symptom == FailureSymptom::Panic
+            && let Some(streak) = self.health_mut(function).and_then(|health| health.streak.as_mut())
+        {
+            streak.on_probe_panic(now);
+        }
+    }
+
+    /// Returns whether the record first failed together with other records, with no success in between. It may then
+    /// have failed only because it shared a write with a poison record.
+    pub(super) fn has_failed_with_others(&self, history: FailureHistory) -> bool {
+        let mut functions = self.functions.iter().filter(|health| health.function == history.function);
+        functions.any(|health| {
+            let current = health.streak.iter().filter(|streak| streak.has_several_records());
+            let mut streaks =
+                current.map(|it| it.first_failure..=self.clock).chain(health.shared_streaks.iter().cloned());
+            streaks.any(|ticks| ticks.contains(&history.first_failure))
+        })
+    }
+
+    /// Returns whether some record keeps its last attempt until another record succeeds.
+    pub(super) fn awaits_evidence(&self) -> bool {
+        self.functions.iter().any(|health| health.exempted_since.is_some())
+    }
+
+    fn health_mut(&mut self, function: UserFunction) -> Option<&mut FunctionHealth> {
+        self.functions.iter_mut().find(|health| health.function == function)
     }
 
     /// Moves the breaker's entry for the user's `function`, which has just failed, to the end of `functions`, creating
@@ -249,6 +347,9 @@ impl Breaker {
             failure_since_success: None,
             streak: None,
             last_outage: None,
+            shared_streaks: VecDeque::new(),
+            exempted_since: None,
+            wait: None,
         };
         self.functions.push(known.unwrap_or(new));
         self.functions.len() - 1
@@ -270,12 +371,13 @@ impl Breaker {
                 let start_tick = if is_probe { self.clock } else { start_tick };
                 health.last_success = health.last_success.max(start_tick);
                 health.failure_since_success.take_if(|(failure, _)| *failure <= start_tick);
+                (health.exempted_since, health.wait) = (None, None);
                 health.streak.as_ref().is_some_and(|streak| streak.is_ended_by(start_tick, now))
             } else {
                 // This success belongs to another function. If records are being acknowledged and this function has not
                 // failed for a long time, end its streak, because it may never be called again.
                 let expiry =
-                    if health.is_open() { FAILURE_RETENTION } else { FAILURE_RETENTION.max(self.grace_period) };
+                    if health.is_open() { FAILURE_RETENTION } else { FAILURE_RETENTION.max(2 * self.max_backoff) };
                 matches!(success, ObservedSuccess::Ack(_))
                     && health.failure_since_success.take_if(|(_, failed_at)| now - *failed_at > expiry).is_some()
             };
@@ -295,15 +397,15 @@ impl Breaker {
     /// fault.
     pub(super) fn refresh_history(&self, history: &mut FailureHistory) {
         let health = self.functions.iter().find(|health| health.function == history.function);
-        history.has_later_success |= health.is_some_and(|health| history.first_failure <= health.last_success);
-        history.has_later_ack =
-            history.first_failure <= self.last_acked && !health.is_some_and(|health| health.was_in_outage(*history));
+        history.has_later_success = health.is_some_and(|health| history.needs_success_after <= health.last_success);
+        history.has_later_ack = history.needs_success_after <= self.last_acked
+            && !health.is_some_and(|health| health.was_in_outage(*history));
     }
 
     /// Records that a previously failed record has succeeded. If it first failed during its function's last outage,
     /// this confirms that the outage was real and not a run of poison records.
     pub(super) fn on_record_recovered(&mut self, history: FailureHistory) {
-        let health = self.functions.iter_mut().find(|health| health.function == history.function);
+        let health = self.health_mut(history.function);
         if let Some((failures, is_confirmed)) = health.and_then(|health| health.last_outage.as_mut()) {
             *is_confirmed |= failures.contains(&history.first_failure);
         }
@@ -336,12 +438,6 @@ impl Breaker {
     /// Returns whether some function has failed for at least `MIN_OUTAGE_RECORDS` different records in a row.
     pub(super) fn fails_every_record(&self) -> bool {
         self.streaks().any(FunctionFailureStreak::has_many_records)
-    }
-
-    /// Restarts the grace period of every streak, because a shard is still skipping records with remembered acks (A17).
-    /// New records that can test the sink may follow the skipped records.
-    pub(super) fn on_skipping_acked_records(&mut self, now: Instant) {
-        self.functions.iter_mut().filter_map(|health| health.streak.as_mut()).for_each(|streak| streak.grew_at = now);
     }
 
     /// Returns whether some function keeps panicking for every record, which means that the process is broken (A15).
@@ -382,7 +478,7 @@ mod tests {
     use super::*;
     use crate::state::progress::stage::{ResequenceStage, StepId};
 
-    const GRACE: Duration = Duration::from_mins(2);
+    const MAX_BACKOFF: Duration = Duration::from_mins(1);
     const NACK: FailedAttempt = FailedAttempt {
         function: UserFunction::ManuallySettlingCode(ResequenceStage::DELIVERED),
         symptom: FailureSymptom::Error,
@@ -391,7 +487,6 @@ mod tests {
         is_inherited_unsettled: false,
         sibling_history: None,
         is_last_attempt: false,
-        blocks_end: false,
         backoff: Duration::from_secs(1),
     };
     const LAST: FailedAttempt = FailedAttempt { is_last_attempt: true, ..NACK };
@@ -410,21 +505,16 @@ mod tests {
             (8, None, 0, NACK, true, false),
             (9, None, 0, NACK, false, true),
             (9, None, 999, LAST, false, true),
-            (0, None, 119, LAST, false, false),
-            (0, None, 120, LAST, true, false),
+            (0, None, 99_999, LAST, false, false),
             (200, later, 0, LAST, true, false),
             (200, older, 0, LAST, false, false),
             (0, elsewhere, 0, LAST, false, false),
-            (0, None, 119, TIMEOUT, false, false),
-            (0, None, 120, TIMEOUT, true, false),
+            (0, None, 99_999, TIMEOUT, false, false),
             (0, later, 0, TIMEOUT, true, false),
             (9, None, 999, TIMEOUT, false, true),
-            (9, None, 119, FailedAttempt { blocks_end: true, ..LAST }, false, true),
-            (9, None, 120, FailedAttempt { blocks_end: true, ..LAST }, true, true),
-            (9, None, 999, FailedAttempt { blocks_end: true, ..DECLARED }, false, true),
         ];
         for row @ (others, success, seconds, attempt, counts, is_open) in table {
-            let (mut breaker, mut history, start) = (Breaker::new(GRACE, 1), None, Instant::now());
+            let (mut breaker, mut history, start) = (Breaker::new(MAX_BACKOFF, 1), None, Instant::now());
             breaker.on_failure(NACK, &mut history, &NackReason::Nacked, start);
             for _ in 0..others {
                 breaker.on_failure(NACK, &mut None, &NackReason::Nacked, start);
@@ -446,7 +536,7 @@ mod tests {
     // B3
     #[test]
     fn an_attempt_that_began_before_the_function_worked_again_does_not_count() {
-        let (mut breaker, mut history, now) = (Breaker::new(GRACE, 1), None, Instant::now());
+        let (mut breaker, mut history, now) = (Breaker::new(MAX_BACKOFF, 1), None, Instant::now());
         breaker.on_failure(TIMEOUT, &mut history, &NackReason::Nacked, now);
         breaker.refresh_history(history.as_mut().unwrap());
         breaker.on_success(ObservedSuccess::Ack(breaker.clock()), now);
@@ -455,10 +545,43 @@ mod tests {
         assert_eq!(breaker.on_failure(TIMEOUT, &mut history, &NackReason::Nacked, now), None);
     }
 
+    // B3
+    #[test]
+    fn a_last_attempt_needs_a_success_since_the_previous_attempt() {
+        // An attempt fails (f), a last attempt counts (L) or is exempt (l), a call starts (c), or that call succeeds (s).
+        for events in ["fcsL", "fcsfl", "fcsflcsL", "cfsl", "fcfsl", "fclllsL", "lcsL"] {
+            let (mut breaker, mut history, now) = (Breaker::new(MAX_BACKOFF, 1), None, Instant::now());
+            let mut start_tick = breaker.clock();
+            for event in events.chars() {
+                match event {
+                    'c' => start_tick = breaker.clock(),
+                    's' => _ = breaker.on_success(ObservedSuccess::Ack(start_tick), now),
+                    _ => {
+                        history.iter_mut().for_each(|history| breaker.refresh_history(history));
+                        let attempt = if event == 'f' { NACK } else { LAST };
+                        let exemption = breaker.on_failure(attempt, &mut history, &NackReason::Nacked, now);
+                        assert_eq!(exemption.is_some(), event == 'l', "{events}");
+                    }
+                }
+            }
+        }
+    }
+
+    // B3
+    #[test]
+    fn the_pause_of_a_record_that_keeps_its_last_attempt_doubles_up_to_half_the_longest_backoff() {
+        let (mut breaker, mut history, start) = (Breaker::new(MAX_BACKOFF, 1), None, Instant::now());
+        for (second, pause) in [(0, 1), (8, 8), (16, 16), (64, 30), (9_999, 30)] {
+            let exemption =
+                breaker.on_failure(LAST, &mut history, &NackReason::Nacked, start + Duration::from_secs(second));
+            assert_eq!(exemption, Some(AttemptExemption::NoEvidence(Duration::from_secs(pause))));
+        }
+    }
+
     // B2
     #[test]
     fn the_breaker_closes_once_each_function_that_is_down_has_succeeded_or_is_gone() {
-        let (mut breaker, start) = (Breaker::new(GRACE, 1), Instant::now());
+        let (mut breaker, start) = (Breaker::new(MAX_BACKOFF, 1), Instant::now());
         let [lookup, write] = [(); 2].map(|()| UserFunction::Step(StepId::unique()));
         for function in [lookup, write] {
             breaker.on_failure(FailedAttempt { function, ..DECLARED }, &mut None, &NackReason::Nacked, start);

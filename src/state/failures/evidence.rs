@@ -76,24 +76,39 @@ pub(crate) struct FailureHistory {
     pub(super) first_failure: FailureTick,
     /// The tick of the last failure that counted towards an outage.
     pub(crate) last_failure: FailureTick,
-    /// Whether the function had already been shown to work when the current attempt started. The start is what matters,
-    /// because a call that hangs during an outage may fail only after later calls have succeeded.
+    /// Only a call that started after this failure is evidence against the record. It is the previous attempt, except
+    /// that attempts which wait for evidence leave it alone, so that a call that outlasts them still counts.
+    pub(super) needs_success_after: FailureTick,
+    /// Whether the function had been shown to work when the current attempt started. The start is what matters, because
+    /// a call that hangs during an outage may fail only after later calls have succeeded.
     pub(super) has_later_success: bool,
-    /// Whether a record delivered after `first_failure` had been acknowledged when the current attempt started.
+    /// Whether a record delivered after `needs_success_after` had been acknowledged when the current attempt started.
     pub(super) has_later_ack: bool,
 }
 
 impl FailureHistory {
-    /// Returns a history for a record that other evidence shows to be poison. Its first failure is at tick 0, so every
-    /// call counts as having started after it. Its failures in `step` then use up its attempts, instead of being
-    /// attributed to an outage.
-    pub(crate) fn for_poison(step: StepId) -> Self {
+    /// Returns the history of a record that has first failed in `function` at `tick`.
+    pub(super) fn new(function: UserFunction, tick: FailureTick) -> Self {
         Self {
-            function: UserFunction::Step(step),
-            first_failure: FailureTick(0),
-            last_failure: FailureTick(0),
-            has_later_success: true,
+            function,
+            first_failure: tick,
+            last_failure: FailureTick::default(),
+            needs_success_after: tick,
+            has_later_success: false,
             has_later_ack: false,
+        }
+    }
+
+    /// Returns a history for a record that halving has shown to be poison. Its failures are at tick 0, so every call
+    /// counts as having started after them, and the record needs no further evidence.
+    pub(crate) fn for_poison(step: StepId) -> Self {
+        Self { has_later_success: true, ..Self::new(UserFunction::Step(step), FailureTick(0)) }
+    }
+
+    /// Records that the evidence so far is used up by the attempt that failed at `tick`.
+    pub(super) fn require_success_after(&mut self, tick: FailureTick) {
+        if self.first_failure > FailureTick(0) {
+            self.needs_success_after = tick;
         }
     }
 }

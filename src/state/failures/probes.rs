@@ -27,7 +27,12 @@ pub(crate) struct DeliveryFilter {
 
 impl DeliveryFilter {
     /// The filter for a closed breaker, which allows every record.
-    pub(super) const ALL: Self = Self { allows_new: true, allows_redeliveries: true, next_probe_at: None };
+    pub(crate) const ALL: Self = Self { allows_new: true, allows_redeliveries: true, next_probe_at: None };
+
+    /// Returns a filter that allows no record, and has to be checked again at `time`.
+    pub(crate) fn none_until(time: Instant) -> Self {
+        Self { allows_new: false, allows_redeliveries: false, next_probe_at: Some(time) }
+    }
 }
 
 /// The schedule and size of the probes during one outage.

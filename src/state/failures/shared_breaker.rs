@@ -18,9 +18,11 @@ use crate::{
     },
     state::failures::{
         breaker::{AttemptExemption, Breaker, FailedAttempt},
-        evidence::{FailureHistory, FailureTick, ObservedSuccess},
+        evidence::{FailureHistory, FailureTick, ObservedSuccess, UserFunction},
+        evidence_wait::{EvidenceSource, ProbeRequest, WaitStatus},
         jittered_backoff::JitteredBackoff,
         probes::DeliveryFilter,
+        streak::FailureSymptom,
     },
     status::{stall::OutageKind, stats::SinkFailure},
     util::{backoff::Jitter, mutex::lock},
@@ -47,7 +49,7 @@ impl SharedBreaker {
     /// times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
-        let breaker = Breaker::new(settings.outage_grace(), seed);
+        let breaker = Breaker::new(settings.retries.max_backoff, seed);
         Self {
             awaits_success: AtomicBool::new(false),
             clock: AtomicU64::new(0),
@@ -132,8 +134,32 @@ impl SharedBreaker {
         lock(&self.breaker).fails_every_record()
     }
 
-    pub(crate) fn on_skipping_acked_records(&self) {
-        lock(&self.breaker).on_skipping_acked_records(Instant::now());
+    pub(crate) fn await_evidence(&self, history: FailureHistory, source: EvidenceSource) -> Option<WaitStatus> {
+        lock(&self.breaker).await_evidence(history, source, Instant::now())
+    }
+
+    pub(crate) fn awaits_evidence(&self) -> bool {
+        self.awaits_success() && lock(&self.breaker).awaits_evidence()
+    }
+
+    pub(crate) fn take_probe_request(&self) -> Option<ProbeRequest> {
+        lock(&self.breaker).take_probe_request()
+    }
+
+    pub(crate) fn needs_probe(&self, function: UserFunction) -> bool {
+        lock(&self.breaker).needs_probe(function)
+    }
+
+    pub(crate) fn on_probe_ended(&self, function: UserFunction, exists: bool) {
+        lock(&self.breaker).on_probe_ended(function, exists, Instant::now());
+    }
+
+    pub(crate) fn on_probe_failure(&self, function: UserFunction, symptom: FailureSymptom) {
+        lock(&self.breaker).on_probe_failure(function, symptom, Instant::now());
+    }
+
+    pub(crate) fn has_failed_with_others(&self, history: FailureHistory) -> bool {
+        lock(&self.breaker).has_failed_with_others(history)
     }
 
     pub(crate) fn panics_for_every_record(&self) -> bool {

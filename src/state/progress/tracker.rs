@@ -26,6 +26,7 @@ use crate::{
         tracker::{
             checkpoint_hold::RecordHolds,
             entry::{RecordState, TrackedRecord},
+            newest_ack::NewestAck,
             undelivered::UndeliveredPages,
         },
     },
@@ -34,12 +35,14 @@ use crate::{
 
 mod checkpoint_hold;
 mod entry;
+mod newest_ack;
 mod position_limit;
 mod record_id;
 mod undelivered;
 
 pub(crate) use crate::state::progress::tracker::{
     checkpoint_hold::CheckpointHold,
+    newest_ack::{AckFrontier, AckedRecord},
     position_limit::{BlockingRecord, PositionLimit, RecordPosition},
     record_id::RecordId,
 };
@@ -102,6 +105,7 @@ pub(crate) struct Tracker {
     probes_until: u64,
     /// The offset after the last record that the sink or an `AckSet` has accepted.
     written_until: u64,
+    newest_ack: NewestAck,
 }
 
 impl Tracker {
@@ -162,7 +166,10 @@ impl Tracker {
             self.entries.pop_front_if(|entry| entry.is_settled())
         {
             self.settled_entries -= 1;
-            self.watermark = Some(Watermark { end_offset: last_offset + 1, number });
+            let passed = self.watermark.replace(Watermark { end_offset: last_offset + 1, number });
+            if let Some(passed) = passed.filter(|passed| passed.end_offset == self.newest_ack.frontier.end_offset) {
+                self.newest_ack.passed_number = Some(passed.number);
+            }
         }
     }
 
@@ -171,7 +178,9 @@ impl Tracker {
         let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open_count * 2 + 1);
         for entry in self.entries.drain(..) {
             let can_grow = |range: &TrackedRecord| {
-                !(range.last_offset + 1).is_multiple_of(MAX_RANGE_RECORDS) || !self.holds.is_empty()
+                let end = range.last_offset + 1;
+                (!end.is_multiple_of(MAX_RANGE_RECORDS) || !self.holds.is_empty())
+                    && end != self.newest_ack.frontier.end_offset
             };
             match merged.back_mut() {
                 Some(back) if back.is_settled() && entry.is_settled() && can_grow(back) => *back = entry,
@@ -195,10 +204,11 @@ impl Tracker {
         }
     }
 
-    /// Returns whether the record is of the current generation and the watermark has passed it.
+    /// Returns whether the record is of the current generation and the watermark has passed it. A probe has nothing
+    /// to wait for.
     pub(crate) fn covers(&self, record_id: RecordId) -> bool {
         record_id.generation == self.generation
-            && self.watermark().is_some_and(|watermark| record_id.offset < watermark.end_offset)
+            && self.watermark().is_some_and(|watermark| record_id.offset < watermark.end_offset || record_id.is_probe())
     }
 
     /// Creates the tracker of a shard that has delivered no record yet. It tracks which deliveries are settled, and so
@@ -222,6 +232,7 @@ impl Tracker {
             arrivals: 0,
             probes_until: 0,
             written_until: 0,
+            newest_ack: NewestAck::default(),
         }
     }
 
@@ -282,6 +293,7 @@ impl Tracker {
             });
         }
         let record_id = self.deliver(number, arrived_at, now);
+        self.mark_acked(record_id, None);
         self.settle(record_id);
         self.skipped_until = self.next_offset;
     }
@@ -522,9 +534,45 @@ impl Tracker {
     /// it is filtered out.
     #[inline]
     pub(crate) fn advance_last_written(&mut self, record_id: RecordId) {
-        if record_id.generation == self.generation {
+        if record_id.generation == self.generation && !record_id.is_probe() {
             self.written_until = self.written_until.max(record_id.offset + 1);
         }
+    }
+
+    /// Records that the record, or its `part`, is acknowledged or in an `AckSet`. Call this before the record is
+    /// settled, because settling discards its sequence number.
+    #[inline]
+    pub(crate) fn mark_acked(&mut self, record_id: RecordId, part: Option<u64>) {
+        if record_id.generation == self.generation && !record_id.is_probe() {
+            let frontier = AckFrontier { end_offset: record_id.offset + 1, part };
+            self.newest_ack.frontier = self.newest_ack.frontier.max(frontier);
+        }
+    }
+
+    /// Sets the newest record that an earlier generation has acknowledged.
+    pub(crate) fn inherit_newest_ack(&mut self, number: Option<ExtendedSequenceNumber>) {
+        self.newest_ack.passed_number = number;
+    }
+
+    pub(crate) fn ack_frontier(&self) -> AckFrontier {
+        self.newest_ack.frontier
+    }
+
+    /// Returns the offset after the newest acknowledged record of this generation, or 0 if there is none.
+    pub(crate) fn acked_count(&self) -> u64 {
+        self.newest_ack.frontier.end_offset
+    }
+
+    /// Returns the newest acknowledged record, if any is known.
+    pub(crate) fn newest_ack(&self) -> Option<AckedRecord> {
+        let AckFrontier { end_offset, part } = self.newest_ack.frontier;
+        let number = match &self.watermark {
+            _ if end_offset == 0 => self.newest_ack.passed_number.as_ref()?,
+            Some(watermark) if watermark.end_offset > end_offset => self.newest_ack.passed_number.as_ref()?,
+            Some(watermark) if watermark.end_offset == end_offset => &watermark.number,
+            _ => &self.entries[self.find_index(self.record_id(end_offset - 1))?].number,
+        };
+        Some(AckedRecord { number: number.clone(), part })
     }
 
     /// Returns the last record that the sink or an `AckSet` has accepted.
@@ -665,6 +713,16 @@ impl Tracker {
     /// Returns the number of unsettled records, including records that wait for a redelivery or are in an `AckSet`.
     pub(crate) fn unsettled_count(&self) -> usize {
         self.open_count + self.records_in_sets
+    }
+
+    /// Returns the number of open records, which are unsettled and not in an `AckSet`.
+    pub(crate) fn open_count(&self) -> usize {
+        self.open_count
+    }
+
+    /// Returns the number of open records that do not wait for a redelivery.
+    pub(crate) fn open_in_flight_count(&self) -> usize {
+        self.open_count - self.nacked_count
     }
 
     /// Returns the number of unsettled records that the user or the dead-letter writer holds.

@@ -42,6 +42,8 @@ pub(crate) struct NackedRecord {
     pub(crate) attempts: u32,
     pub(crate) history: Option<FailureHistory>,
     pub(crate) is_rejected: bool,
+    /// Whether the sink has accepted most parts of the record, which is then no sign of a run of rejections (A13).
+    pub(crate) is_mostly_written: bool,
     /// The reason for the most recent nack.
     pub(crate) reason: NackReason,
     /// The error with which the destination permanently refused the record's dead letter, if it did.

@@ -18,8 +18,21 @@ use crate::{
 impl Shard {
     /// Adds a record to the `AckSet` that owns `hold`, and moves the hold if the record is the set's earliest. Returns
     /// `false` if the id is stale or the record is already settled.
-    pub(crate) fn join_set(&self, record_id: RecordId, sink: SinkId, hold: &mut Option<CheckpointHold>) -> bool {
-        self.with_lock(|inner| inner.tracker.join_set(record_id, sink, hold))
+    ///
+    /// `is_whole` is `false` if the set gets only a part of the record.
+    pub(crate) fn join_set(
+        &self,
+        record_id: RecordId,
+        is_whole: bool,
+        sink: SinkId,
+        hold: &mut Option<CheckpointHold>,
+    ) -> bool {
+        self.with_lock(|inner| {
+            if is_whole {
+                inner.tracker.mark_acked(record_id, None);
+            }
+            inner.tracker.join_set(record_id, sink, hold)
+        })
     }
 
     /// Releases the hold of a set of `records` records without settling the set. The set was either merged into another

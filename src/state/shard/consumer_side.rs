@@ -137,7 +137,7 @@ impl Shard {
 
     /// Acknowledges records. The renewer stores the progress with its next checkpoint.
     pub(crate) fn ack(&self, record_ids: &[RecordId]) {
-        self.settle(record_ids, |inner, settled| self.record_acks(inner, record_ids, settled.count));
+        self.settle_as(record_ids, true, |inner, settled| self.record_acks(inner, record_ids, settled.count));
     }
 
     /// Adds `count` acks to the statistics, and marks the records as accepted by the sink. The tracker's copy serves
@@ -149,7 +149,7 @@ impl Shard {
             inner.tracker.advance_last_written(*last);
         }
         if self.context.settings.resumes_from_sink()
-            && let Some(last) = record_ids.iter().max()
+            && let Some(last) = record_ids.iter().filter(|record_id| !record_id.is_probe()).max()
         {
             inner.mark_written(*last);
         }
@@ -171,7 +171,7 @@ impl Shard {
 
     /// Acknowledges records, and requests an immediate checkpoint that covers them.
     pub(crate) fn commit(&self, record_ids: &[RecordId]) -> PendingCommit {
-        self.settle(record_ids, |inner, settled| {
+        self.settle_as(record_ids, true, |inner, settled| {
             self.record_acks(inner, record_ids, settled.count);
             if settled.any_stale {
                 PendingCommit::Done(Commit::Superseded)
@@ -201,13 +201,26 @@ impl Shard {
         record_ids: &[RecordId],
         then: impl FnOnce(&mut ShardInner, SettleResult) -> T,
     ) -> T {
+        self.settle_as(record_ids, false, then)
+    }
+
+    /// Like [`settle`](Self::settle). `is_acked` is `true` if the sink has accepted the records.
+    fn settle_as<T>(
+        &self,
+        record_ids: &[RecordId],
+        is_acked: bool,
+        then: impl FnOnce(&mut ShardInner, SettleResult) -> T,
+    ) -> T {
         let (result, freed, may_end) = self.with_lock_and_wake(|inner| {
             let had_capacity = self.is_within_bounds(&inner.tracker);
             let mut settled = SettleResult { count: 0, any_stale: false };
             for record_id in record_ids {
+                if is_acked {
+                    inner.tracker.mark_acked(*record_id, None);
+                }
                 if inner.tracker.settle(*record_id) {
                     settled.count += 1;
-                } else {
+                } else if !record_id.is_probe() {
                     settled.any_stale = true;
                 }
             }

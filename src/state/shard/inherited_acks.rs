@@ -69,26 +69,18 @@ impl Shard {
     pub(crate) fn discard_unmatched_acks(&self, generation: u64) {
         let next = self.context.settings.remembers_acks().then(|| self.next_record_id(generation));
         if next.flatten().is_some_and(|next| self.is_inherited_unsettled(next)) {
-            self.discard_acks(generation, AfterDiscard::Continue, "reading has ended before their last record");
+            self.discard_acks(generation, "reading has ended before their last record");
         }
     }
 
-    /// Returns whether the shard has delivered all that it has read, and waits for Kinesis to send more of the records
-    /// that the inherited mark lists.
-    pub(crate) fn awaits_listed_records(&self, generation: u64) -> bool {
-        let is_listed = self.next_record_id(generation).is_some_and(|next| self.is_inherited_unsettled(next));
-        is_listed && !self.with_lock(|inner| inner.tracker.has_undelivered())
-    }
-
     /// Discards the `acks/1` mark inherited from the previous owner, so that the records which it lists as settled are
-    /// not skipped, and logs a warning with `cause`. With `AfterDiscard::Rewind`, the shard is also read again from its
-    /// checkpoint.
+    /// not skipped, and logs a warning with `cause`.
     ///
-    /// The shard rewinds regardless of `action` if it has skipped records that no sequence digest has confirmed.
+    /// The shard is read again from its checkpoint if it has skipped records that no sequence digest has confirmed.
     #[cold]
-    pub(crate) fn discard_acks(&self, generation: u64, action: AfterDiscard, cause: &'static str) {
+    pub(crate) fn discard_acks(&self, generation: u64, cause: &'static str) {
         let must_rewind = self.with_lock_and_wake(|inner| {
-            let action = if inner.tracker.has_unconfirmed() { AfterDiscard::Rewind } else { action };
+            let action = if inner.tracker.has_unconfirmed() { AfterDiscard::Rewind } else { AfterDiscard::Continue };
             inner.delivering_term(generation)?.discard_acks(action);
             Some(action == AfterDiscard::Rewind)
         });

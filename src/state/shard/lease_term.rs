@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use crate::{
     config::settings::Settings,
     error::service::{StoreError, StoreErrorKind},
-    lease::{Held, Lease, QuietMark, marks},
+    lease::{Held, Lease, QuietMark, marks, newest_ack},
     position::{
         Checkpoint,
         marks::{Marks, RepositionMark},
@@ -48,7 +48,10 @@ use crate::{
             store_op::{StoreOp, StoredProgress},
         },
     },
-    types::sink_position::{PositionOrder, SinkPosition},
+    types::{
+        extended_sequence_number::ExtendedSequenceNumber,
+        sink_position::{PositionOrder, SinkPosition},
+    },
     util::{backoff::exponential_backoff, clock::DualInstant, watched::Watched},
 };
 
@@ -93,6 +96,8 @@ pub(crate) struct LeaseTerm {
     pub(super) sink: SinkPositionTracker,
     /// `None` without `remember_acks`.
     pub(super) acks: Option<Box<RememberedAcks>>,
+    /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
+    pub(super) inherited_ack: Option<(Checkpoint, ExtendedSequenceNumber)>,
     /// The creation time of the stream.
     stream_created: Option<i64>,
     /// The time of the consumer's first start. Set only while that time has yet to be stored in another shard's row
@@ -132,7 +137,10 @@ impl LeaseTerm {
             undelivered: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkPositionTracker::from_marks(&marks),
-            acks: settings.remembers_acks().then(Box::default),
+            acks: settings
+                .remembers_acks()
+                .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
+            inherited_ack: row.checkpoint.clone().zip(newest_ack(row)),
             stream_created: row.stream_created,
             first_start: None,
             had_marks: ack_mark::has_ack_mark(row)
@@ -177,7 +185,7 @@ impl LeaseTerm {
     /// the shard, which is then read again from its checkpoint.
     pub(super) fn discard_acks(&mut self, action: AfterDiscard) {
         let Some(acks) = &mut self.acks else { return };
-        **acks = RememberedAcks::default();
+        acks.clear();
         let rewinds = action == AfterDiscard::Rewind;
         acks.is_withdrawn = rewinds;
         self.checkpointer.mark_dirty();
@@ -603,7 +611,9 @@ impl LeaseTerm {
         }
         // The row has a single text for marks, so the acks replace all other marks. A sink's marks are never lost this
         // way, because no acks are remembered with a sink that stores positions.
-        self.prepare_ack_mark(store_op, tracker, now, settings).or(mark)
+        self.prepare_ack_mark(store_op, tracker, now, settings)
+            .or_else(|| newest_ack_mark(store_op, tracker, settings).filter(|_| marks == Marks::default()))
+            .or(mark)
     }
 
     /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
@@ -766,6 +776,15 @@ impl Drop for LeaseTerm {
         self.stop.cancel();
         self.progress.close();
     }
+}
+
+/// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without the
+/// mark, the next owner would take that record for its probe (B3).
+fn newest_ack_mark(store_op: &StoreOp, tracker: &Tracker, settings: &Settings) -> Option<QuietMark> {
+    let StoreOp::Save(checkpoint @ Checkpoint::After(_), end_offset) = store_op else { return None };
+    let is_needed = tracker.acked_count() < *end_offset && settings.retries.has_attempt_limit();
+    (is_needed && !settings.resumes_from_sink())
+        .then(|| Some(QuietMark::acked(&tracker.newest_ack()?.number, checkpoint)))?
 }
 
 #[cfg(test)]

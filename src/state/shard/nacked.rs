@@ -16,7 +16,6 @@ use crate::{
         shard::{
             consumer_side::DeliveryDecision,
             inner::{Shard, ShardInner},
-            lease_term::LeaseTerm,
         },
     },
     status::warnings::{WarningCause, log_failure},
@@ -66,8 +65,10 @@ impl Shard {
             }
             inner.counts.record_nack(nack, disposition);
             let is_given_up = matches!(disposition, Disposition::DeadLetter | Disposition::YieldInError);
-            let is_rejection =
-                is_given_up && inner.tracker.mark_given_up(record_id) && !matches!(nack, Nack::TooOld(_));
+            let is_rejection = is_given_up
+                && inner.tracker.mark_given_up(record_id)
+                && !matches!(nack, Nack::TooOld(_))
+                && !record.is_mostly_written;
             let run = is_rejection
                 .then(|| inner.watch.on_given_up(record_id, &record.reason, &inner.tracker, Instant::now()));
             (disposition, run.flatten())
@@ -192,17 +193,6 @@ impl Shard {
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, sequence_number = %number,
             "{message}"
         );
-    }
-
-    /// Returns whether the shard's unsettled records would prevent the shard, or a bounded read, from ending (B3).
-    /// That is not the case while a bounded read waits for new records before a stop time in the future. `true` means
-    /// that an outage exempts the failed attempts of these records from `max_attempts` only for a grace period.
-    pub(crate) fn is_ending(&self) -> bool {
-        let is_bounded = self.context.settings.stop_at.is_some();
-        self.with_lock(|inner| {
-            let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
-            inner.service.is_closed || is_exhausted || is_bounded && inner.tracker.has_undelivered()
-        })
     }
 
     /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.

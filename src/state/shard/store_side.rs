@@ -111,6 +111,8 @@ impl Shard {
             }
             inner.sink_resume.end_stamp = None;
             let term = inner.term.as_mut()?;
+            let inherited_ack = term.inherited_ack.take().filter(|(at, _)| *at == checkpoint);
+            inner.tracker.inherit_newest_ack(inherited_ack.map(|(_, number)| number));
             let reposition = match cause {
                 OpenCause::Row(reposition) => reposition,
                 OpenCause::TentativeInitial => {
@@ -149,11 +151,16 @@ impl Shard {
 
     /// Ends the lease term, which supersedes every unsettled delivery.
     pub(crate) fn end_lease_term(&self) {
-        self.with_lock(|inner| {
+        let last_ack = self.with_lock(|inner| {
+            let last_ack = inner.tracker.newest_ack().filter(|_| inner.ended_here);
             inner.start_generation(Instant::now());
             (inner.term, inner.parked_page) = (None, None);
             inner.write_failure = None;
+            last_ack
         });
+        if let Some(record) = last_ack {
+            *lock(&self.context.pipeline.last_ack_of_ended_shard) = Some((self.id.clone(), record));
+        }
         self.drop_stale_records();
         self.capacity_notify.notify_waiters();
     }

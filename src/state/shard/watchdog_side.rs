@@ -280,6 +280,7 @@ impl Shard {
             is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
                 && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
+            awaits_evidence: context.breaker.awaits_evidence(),
             user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
             exhausted_holder: if is_yielded_in_error { HeldBy::YieldedError } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
@@ -338,6 +339,7 @@ impl Shard {
             lasted: elapsed,
             is_paused: false,
             outage: None,
+            awaits_evidence: false,
         };
         self.with_lock(|inner| {
             let set_failure = inner

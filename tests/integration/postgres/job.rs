@@ -120,7 +120,7 @@ impl Job {
         sink: PostgresSink,
         insert: impl AsyncFnOnce(&Transaction<'_>, &[Number]) -> anyhow::Result<()> + Clone + Send,
     ) -> Result<(), KinesisError> {
-        // The usual grace of two minutes would hide that a failure was charged to a record (B3).
+        // Short pauses show at once if a failure was charged to a record (B3).
         let pause = Duration::from_millis(1);
         let records = self.subscribe(&sink, self.stream(STREAM).retry_backoff(pause..=pause).stop_at_tip()).await;
         let closer = records.closer();

@@ -73,8 +73,8 @@ async fn an_error_halves_the_batch_until_the_poison_record_stands_alone_and_is_a
     });
     run(work, seconds(10)).await;
     let halved = ["a0-a7", "a0-a3", "a4-a7", "a4-a5", "a4-a4", "a5-a5", "a6-a7"].map(|call| format!("{call} at 0"));
-    // The redelivery waits for 1 s, and its batch for 50 ms.
-    assert_eq!(calls.take(), [&halved[..], &["a5-a5 at 1050".to_owned()]].concat());
+    // The redelivery waits for 1 s. As a last attempt, it waits for no other record.
+    assert_eq!(calls.take(), [&halved[..], &["a5-a5 at 1000".to_owned()]].concat());
     assert_eq!((dead(&harness), harness.checkpoint("a").await.as_str()), (vec!["a5#2: poison".into()], "after a7"));
     let shard = stats.snapshot().shards.remove(0);
     assert_eq!((shard.batches, shard.halvings, shard.acked), (2, 3, 7));
@@ -100,7 +100,7 @@ async fn records_that_the_handler_names_are_given_back_or_rejected_and_the_other
         Ok::<_, String>(failures)
     });
     run(work, seconds(10)).await;
-    assert_eq!(calls.take(), ["a0-a4 at 0", "a3-a3 at 1050"]);
+    assert_eq!(calls.take(), ["a0-a4 at 0", "a3-a3 at 1000"]);
     assert_eq!((dead(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1#1: no digit".into()], "after a4"));
 }
 
@@ -284,17 +284,22 @@ async fn two_rejected_records_of_a_batch_both_come_again_at_the_next_start() {
 // A7, A8, B3
 #[tokio::test(start_paused = true)]
 async fn a_poison_record_at_the_tip_has_all_its_attempts_before_the_stream_ends() {
-    // Without a good record that shows that the handler works, the last attempt is repeated for two minutes.
-    for (records, time) in [(2, 0..30_000), (1, 120_000..130_000)] {
+    for records in [2, 1] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", records);
         let stream = horizon().max_attempts(3).dead_letter("dead").stop_at_tip();
         let batches = harness.instance("me").subscribe(stream).await.batches(10).unwrap().max_wait(seconds(600));
         let write = async |batch: Arc<Batch>| if name(&batch.deliveries()[0]) == "a0" { Err("poison") } else { Ok(()) };
-        batches.process(1, write).await.unwrap();
+        let result = batches.process(1, write).await;
         sleep(seconds(2)).await;
-        assert_eq!(dead(&harness), ["a0#3: poison"]);
-        assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1));
+        // Without a good record that shows that the handler works, the job fails after `patience` (B3).
+        let (letters, checkpoint, time) = if records == 2 {
+            (vec!["a0#3: poison"], "after a1", 0..30_000)
+        } else {
+            (vec![], "at a0", 120_000..140_000)
+        };
+        assert_eq!((result.is_ok(), harness.checkpoint("a").await.as_str()), (records == 2, checkpoint));
+        assert_eq!(dead(&harness), letters);
         assert!(time.contains(&harness.millis()), "{}", harness.millis());
     }
 }

@@ -53,6 +53,8 @@ struct Table<'a> {
     rows: RefCell<Vec<String>>,
     /// The highest attempt of a row that was written.
     highest_attempt: Cell<u32>,
+    /// How many acknowledged rows were written again as probes (B3). They are not among `rows`.
+    probes: Cell<usize>,
     /// The rows of each call.
     calls: RefCell<Vec<usize>>,
 }
@@ -63,6 +65,7 @@ impl<'a> Table<'a> {
             answer: Box::new(answer),
             rows: RefCell::default(),
             highest_attempt: Cell::new(0),
+            probes: Cell::new(0),
             calls: RefCell::default(),
         }
     }
@@ -75,6 +78,10 @@ impl<'a> Table<'a> {
             Answer::Write => {}
             Answer::Fail(error) => return Err(error),
             Answer::Hang => std::future::pending().await,
+        }
+        if rows.iter().any(crate::Delivery::is_probe) {
+            self.probes.update(|probes| probes + 1);
+            return Ok(());
         }
         self.rows.borrow_mut().extend(rows.payloads().cloned());
         let attempt = rows.iter().map(crate::Delivery::attempt).max().unwrap();

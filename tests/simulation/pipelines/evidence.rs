@@ -42,7 +42,10 @@ impl<'a> Downstream<'a> {
 
     async fn call(&self, item: &Item) -> Result<(), &'static str> {
         let now = self.harness.millis();
-        if index(item) >= 100 && now < *lock(&self.down_since).get_or_insert(now) + 60_000 {
+        if index(item) >= 100 {
+            lock(&self.down_since).get_or_insert(now);
+        }
+        if lock(&self.down_since).is_some_and(|since| now < since + 60_000) {
             sleep(millis(1)).await;
             return Err("connection refused");
         }
@@ -154,7 +157,8 @@ async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_su
             to_end(items.handle(32, write)).await.unwrap();
         }
         assert_eq!(dead(&harness), BTreeSet::from(["a50".to_owned()]));
-        assert!(harness.millis() < 20_000, "{}", harness.millis());
+        // The five attempts take 15 s, and the last is repeated after a probe.
+        assert!(harness.millis() < 21_000, "{}", harness.millis());
     }
 }
 

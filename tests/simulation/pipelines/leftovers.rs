@@ -65,8 +65,8 @@ async fn a_poison_leftover_delays_the_children_and_the_end_of_a_job_by_seconds()
 async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list() {
     let mut times = Vec::new();
     for stream in [horizon().max_attempts(5).dead_letter("dead"), as_in_the_readme()] {
-        let harness = deployed(60, |index| index % 10 == 0).await;
-        let write = async |delivery: &Delivery| if index(delivery).is_multiple_of(10) { Err("bad") } else { Ok(()) };
+        let harness = deployed(60, |index| index % 10 == 1).await;
+        let write = async |delivery: &Delivery| if index(delivery) % 10 == 1 { Err("bad") } else { Ok(()) };
         let records = harness.instance("new").subscribe(stream.stop_at_tip()).await;
         timeout(seconds(3_600), records.handle(32, write).in_key_order()).await.unwrap().unwrap();
         assert_eq!(harness.kinesis.written().len(), 6);
@@ -91,6 +91,8 @@ async fn a_build_that_always_panics_makes_no_leftover_a_dead_letter() {
     let stream = horizon().max_attempts(2).dead_letter("dead").remember_acks();
     let write = async |_: &Delivery| -> Result<(), &str> { resume_unwind(Box::new("a bug")) };
     let program = tokio::spawn(harness.instance("new").subscribe(stream).await.handle(32, write));
+    sleep(seconds(200)).await;
+    harness.kinesis.put("a", 10);
     assert!(timeout(seconds(60), program).await.unwrap().unwrap_err().is_panic());
     assert_eq!(harness.kinesis.written().len(), 0);
 }
@@ -119,8 +121,8 @@ async fn the_time_of_passing_over_does_not_discard_the_list() {
 
 // A17
 #[tokio::test(start_paused = true)]
-async fn a_leftover_that_hangs_keeps_the_list_only_for_ten_seconds() {
-    for (hangs_until, expected) in [(8_000, 0..1), (100_000, 0..10)] {
+async fn a_leftover_that_hangs_keeps_the_list() {
+    for hangs_until in [8_000, 100_000] {
         let harness = deployed(10, |index| index == 0).await;
         let written = RefCell::new(BTreeSet::new());
         let write = async |delivery: &Delivery| {
@@ -132,7 +134,7 @@ async fn a_leftover_that_hangs_keeps_the_list_only_for_ten_seconds() {
         };
         let records = harness.instance("new").subscribe(horizon().remember_acks().stop_at_tip()).await;
         to_end(records.handle(32, write).timeout(seconds(5))).await.unwrap();
-        assert_eq!(written.take(), expected.collect());
+        assert_eq!(written.take(), BTreeSet::from([0]));
     }
 }
 

@@ -1,6 +1,7 @@
 //! A panic is a failure of its call, in every function that the library calls with records (A15).
 
 use std::{
+    cell::Cell,
     convert::Infallible,
     future::ready,
     panic::{AssertUnwindSafe, resume_unwind},
@@ -8,7 +9,6 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep, timeout};
 
 use super::steps::{
@@ -85,6 +85,7 @@ struct Backfill {
     harness: Harness,
     table: Transactions,
     bucket: Bucket,
+    /// The rows, without those that a probe has repeated (B3).
     rows: Mutex<Vec<String>>,
 }
 
@@ -129,7 +130,7 @@ impl Backfill {
         };
         let write_all = async |batch: Arc<Batch<String>>| {
             batch.iter().for_each(checked);
-            lock(&self.rows).extend(batch.payloads().cloned());
+            lock(&self.rows).extend(batch.iter().filter(|item| !item.is_probe()).map(|item| item.payload().clone()));
             Ok::<_, Infallible>(())
         };
         let settle = async |item: Item| {
@@ -191,7 +192,7 @@ impl Backfill {
 
     async fn write(&self, item: &Item) -> Result<(), Infallible> {
         sleep(millis(20)).await;
-        lock(&self.rows).push(item.payload().clone());
+        lock(&self.rows).extend((!item.is_probe()).then(|| item.payload().clone()));
         Ok(())
     }
 
@@ -292,35 +293,34 @@ async fn many_panics_before_the_first_slow_success_do_not_end_the_program() {
 async fn a_process_whose_good_calls_take_8_s_is_not_broken() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 600);
-    let items = items(harness.instance("me").subscribe(limited()).await);
+    let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
     let handled = items.handle(32, async |item| {
         sleep(millis(20)).await;
         check(|index| index % 3 == 0, item.payload());
         sleep(seconds(8)).await;
         Ok::<_, Infallible>(())
     });
-    run_for(600, handled).await;
+    timeout(seconds(600), handled).await.unwrap().unwrap();
     assert_eq!(dead(&harness).len(), 200);
 }
 
 // A15
 #[tokio::test(start_paused = true)]
-async fn the_panic_goes_on_once_ten_records_panic_and_nothing_succeeds() {
+async fn the_panic_goes_on_once_every_record_panics() {
+    thread_local!(static IS_BROKEN: Cell<bool> = const { Cell::new(false) });
+    let breaks = |index| IS_BROKEN.replace(IS_BROKEN.get() || index >= 50) || index >= 50;
     let logs = CapturedLogs::new();
-    for function in sampled(2, FUNCTIONS) {
+    for function in FUNCTIONS {
         let (backfill, said) = (Backfill::new(), logs.with("the process is broken").len());
-        // In order, each record uses up its attempts before the next one has its first. A record whose batch has
-        // partly succeeded is taken for poison, and is none of the ten.
-        let letters = match function {
-            Function::ProcessInOrder | Function::WeightForPositions | Function::Partition => 9,
-            Function::Insert => 10,
-            _ => 0,
-        };
-        // The last attempt of each such record is repeated for two minutes (B3).
-        let limit = seconds(if letters == 0 { 30 } else { 1_200 });
-        let ended = backfill.run_within(limit, function, limited(), |index| index >= 50).await;
+        IS_BROKEN.set(false);
+        let ended = backfill.run_within(seconds(200), function, limited(), breaks).await;
+        assert_eq!(backfill.letters(), [""; 0], "{function:?}");
+        // These sinks get no probe, so only one record ever panics, and the job fails for lack of evidence (B3).
+        if matches!(function, Function::Insert | Function::Partition) {
+            assert!(matches!(ended, Some(Err(KinesisError::Lasting { .. }))), "{ended:?}");
+            continue;
+        }
         assert!(ended.is_none(), "{function:?}: {ended:?}");
-        assert_eq!(backfill.letters().len(), letters, "{function:?}");
         assert_eq!(logs.with("the process is broken").len(), said + 1, "{function:?}");
     }
 }

@@ -1,6 +1,12 @@
 //! A shard never waits in silence, and work that advances raises no alarm (L10).
 
-use std::{collections::BTreeMap, convert::Infallible, future::ready, slice, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    future::ready,
+    slice,
+    sync::{Arc, Mutex},
+};
 
 use futures::{StreamExt, TryStreamExt, future::join, stream};
 use kinesis_stream_seeds::sampled;
@@ -12,7 +18,7 @@ use super::steps::{
     take_out, tally, to_end, write,
 };
 use crate::{
-    BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
+    Batch, BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
     TryChunkStreamExt,
     database::recovery::FaultKind,
     simulation::{
@@ -302,16 +308,22 @@ async fn a_pause_of_the_user_does_not_count() {
 async fn a_reason_has_the_causes_of_its_error_in_the_log_and_in_the_dead_letter() {
     for way in ["delivery", "batch", "handler"] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-        let (items, _) = subscribe(&harness, &["a"], 1, horizon().max_attempts(1).dead_letter("dead")).await;
+        let (items, _) = subscribe(&harness, &["a"], 2, horizon().max_attempts(1).dead_letter("dead")).await;
         let error = || anyhow::anyhow!("connection refused").context("cannot notify");
-        // No call succeeds, so the only attempt is repeated for two minutes (B3).
+        // The second record shows that the sink works (B3).
+        let is_good = |item: &Item| item.payload() == "a1";
         if way == "batch" {
-            run_for(125, items.batches(1).unwrap().map_ok(|batch| batch.nack_because(error())).try_collect::<()>())
-                .await;
+            let settle = |batch: Batch<String>| {
+                if batch.iter().all(is_good) { batch.ack() } else { batch.nack_because(error()) }
+            };
+            run_for(5, items.batches(1).unwrap().map_ok(settle).try_collect::<()>()).await;
         } else if way == "handler" {
-            run_for(125, items.batches(1).unwrap().process(1, |_| ready(Err::<(), _>(error())))).await;
+            let write =
+                |batch: Arc<Batch<String>>| ready(if batch.iter().all(is_good) { Ok(()) } else { Err(error()) });
+            run_for(5, items.batches(1).unwrap().process(1, write)).await;
         } else {
-            run_for(125, items.map_ok(|item| item.nack_because(error())).try_collect::<()>()).await;
+            let settle = |item: Item| if is_good(&item) { item.ack() } else { item.nack_because(error()) };
+            run_for(5, items.map_ok(settle).try_collect::<()>()).await;
         }
         let put = harness.kinesis.written().remove(0);
         assert_eq!(crate::DeadLetter::parse(&put.key, put.data).unwrap().reason(), "cannot notify: connection refused");

@@ -312,8 +312,8 @@ async fn a_key_continues_once_its_failed_record_is_a_dead_letter() {
     while let Some(delivery) = timeout(LONG, subscription.try_next()).await.unwrap().unwrap() {
         _ = sink.feed(outputs(delivery, 1, 1).remove(0)).await;
     }
-    // No later record of the key can show that the target works, so the last attempt repeats for the grace period (B3).
-    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 3 3 3 3 3 4 5 6 7 8 9");
+    // No later record of the key can show that the target works, so an earlier one is sent again (B3).
+    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 3 2 3 4 5 6 7 8 9");
     assert!(subscription.close().await.is_complete());
 }
 

@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{Sink, run};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition,
-    simulation::model::harness::{CapturedLogs, Harness, reliable, seconds},
+    simulation::model::harness::{Harness, reliable, seconds},
 };
 
 const QUARTER_HOUR: Duration = Duration::from_mins(15);
@@ -29,10 +29,9 @@ fn split_after_bad_records() -> (Harness, Sink) {
 // L12, B3, H1
 #[tokio::test(start_paused = true)]
 async fn bad_records_at_the_end_of_a_parent_do_not_block_its_children() {
-    let ((harness, sink), logs) = (split_after_bad_records(), CapturedLogs::new());
+    let (harness, sink) = split_after_bad_records();
     run(&harness.instance("me"), reliable().dead_letter("dead"), &sink, seconds(300)).await.unwrap();
-    let warnings = logs.with("failures use attempts again").len().min(1);
-    assert_eq!((sink.len(), harness.kinesis.written().len(), warnings), (380, 20, 1));
+    assert_eq!((sink.len(), harness.kinesis.written().len()), (380, 20));
 }
 
 // L12, B3, H1

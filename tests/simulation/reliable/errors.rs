@@ -100,7 +100,7 @@ async fn no_restart_after_an_error_skips_its_record() {
     harness.kinesis.put("a", 5);
     let mut failed_starts = 0;
     for _ in 0..10 {
-        let stream = reliable().max_attempts(2).remember_acks();
+        let stream = reliable().max_attempts(2).remember_acks().stop_at_tip();
         failed_starts += usize::from(run(&harness.instance("me"), stream, &sink, seconds(200)).await.is_err());
     }
     assert_eq!((failed_starts, &*harness.checkpoint("a").await), (10, "after a0"));

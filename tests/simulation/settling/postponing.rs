@@ -8,7 +8,7 @@ use crate::{
     simulation::model::harness::{CapturedLogs, Harness, horizon, name, next, seconds, take, within},
 };
 
-/// How often a record is postponed by a minute. That outlasts both the five attempts and the grace period.
+/// How often a record is postponed by a minute. That outlasts the five attempts.
 const ROUNDS: u128 = 12;
 
 /// Dead letters, and therefore five attempts.

@@ -364,7 +364,6 @@ fn guarded() -> KinesisStream {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
-    // A job waits out an outage only for the grace period after the last of its records began to fail (B3).
     for (trouble, is_job, records, letters) in [
         ("a long outage", false, 1_000, 0),
         ("a short outage", true, 1_000, 0),
@@ -384,7 +383,7 @@ async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
             }
             Ok(())
         };
-        let stream = if is_job { guarded().stop_at_tip() } else { guarded() };
+        let stream = if is_job { guarded().stop_at_tip().patience(seconds(300)) } else { guarded() };
         let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(900)));
         subscription.handle(4, call).await.expect(trouble);
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1), "{trouble}");
@@ -475,11 +474,8 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
         old.close().await;
         harness.kinesis.put("a", later);
 
-        let new = harness.instance("new").subscribe(guarded()).await.close_on(sleep(seconds(if is_by_key {
-            7_200
-        } else {
-            3_600
-        })));
+        let new = harness.instance("new").subscribe(guarded().stop_at_tip()).await;
+        let (closer, new) = (new.closer(), new.close_on(sleep(seconds(3_600))));
         if is_by_key {
             let write = async |delivery: &Delivery| if is_poison(delivery) { Err("bad") } else { Ok(()) };
             new.handle(32, write).in_key_order().await.unwrap();
@@ -490,6 +486,7 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
             };
             new.batches(500).unwrap().process(1, write).in_order().await.unwrap();
         }
+        closer.close().await;
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", 299 + later), "{shards:?}, {is_by_key}");
         assert_eq!(harness.kinesis.written().len(), 30 * shards.len());
     }

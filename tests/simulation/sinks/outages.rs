@@ -85,17 +85,20 @@ async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
             let poison = BTreeSet::from_iter(range("a", run.clone()));
             let database = Database { poison, ..Database::taking(5) };
             let subscription = harness.instance("me").subscribe(limited(stream.clone())).await;
-            let script = join(produce(&harness, "a", 400, millis(pause)), harness.until(120_000));
+            let script = async {
+                produce(&harness, "a", 400, millis(pause)).await;
+                produce(&harness, "a", 100, seconds(12)).await;
+            };
             during(database.fill(&harness, subscription, shape, 500), script).await;
             assert_eq!(dead(&harness), database.poison, "{run:?}, {pause}");
-            database.log().assert_each_once(400 - run.len());
+            database.log().assert_each_once(500 - run.len());
         }
     }
 }
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn where_order_forbids_later_probes_a_run_of_poison_stays_paused_and_says_so() {
+async fn where_order_forbids_new_records_and_none_was_acknowledged_poison_waits_and_says_so() {
     for (shape, stream) in cases(&[Shape::ByKey, Shape::ByShard, Shape::InOrder]) {
         let harness = Harness::new(&["a"]);
         let database = Database { poison: BTreeSet::from_iter(range("a", 0..200)), ..Database::taking(5) };
@@ -105,23 +108,24 @@ async fn where_order_forbids_later_probes_a_run_of_poison_stays_paused_and_says_
         let stats = subscription.stats_handle();
         let script = async {
             harness.until(200_000).await;
-            assert!(stats.snapshot().health().to_string().starts_with("stalled: paused"));
+            let health = stats.snapshot().health().to_string();
+            assert!(health.starts_with("stalled") && health.contains("If the records are bad, reject"), "{health}");
         };
         during(database.fill(&harness, subscription, shape, 500), script).await;
-        assert_eq!((dead(&harness).len(), database.log().rows.len()), (if shape == Shape::ByKey { 0 } else { 9 }, 0));
+        assert_eq!((dead(&harness).len(), database.log().rows.len()), (0, 0));
     }
 }
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn on_an_idle_stream_a_record_keeps_its_last_attempt_for_two_minutes() {
+async fn on_an_idle_stream_a_record_keeps_its_last_attempt() {
     for (shape, stream) in cases(&Shape::ALL) {
         let harness = Harness::new(&["a"]);
         let database = Database { poison: ["a0".into()].into(), ..Database::default() };
         harness.kinesis.put("a", 1);
-        let subscription = harness.instance("me").subscribe(limited(stream).stop_at_tip()).await;
-        during(harness.until(130_000), database.fill(&harness, subscription, shape, 500)).await;
-        assert_eq!((dead(&harness), harness.millis() >= 120_000), (database.poison, true));
+        let subscription = harness.instance("me").subscribe(limited(stream)).await;
+        during(database.fill(&harness, subscription, shape, 500), harness.until(900_000)).await;
+        assert_eq!(dead(&harness).len(), 0);
     }
 }
 

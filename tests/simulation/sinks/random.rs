@@ -32,7 +32,7 @@ fn database(rng: &mut Rng, shape: Shape) -> Database {
     let declares = rng.one_in(2);
     let has_poison = match shape {
         Shape::Concurrent | Shape::ByKey | Shape::Halving | Shape::Mapped => true,
-        // In strict order, poison alone on an instance looks like an outage for two minutes.
+        // In strict order, poison that begins the only shard of an instance looks like an outage.
         Shape::ByShard | Shape::InOrder => declares,
         // Poison takes its whole batch along.
         Shape::Batches | Shape::Chunks | Shape::Whole => false,

@@ -7,7 +7,21 @@ pub(crate) struct RecordId {
     pub(super) offset: u64,
 }
 
+/// The offset of a probe, which no record reaches.
+const PROBE_OFFSET: u64 = u64::MAX / 2;
+
 impl RecordId {
+    /// Returns the id under which an acknowledged record is delivered again as a probe (B3). It is never open, so
+    /// settling or nacking it changes nothing.
+    pub(crate) fn for_probe(generation: u64) -> Self {
+        Self { generation, offset: PROBE_OFFSET }
+    }
+
+    #[inline]
+    pub(crate) fn is_probe(self) -> bool {
+        self.offset == PROBE_OFFSET
+    }
+
     pub(crate) fn first_in(generation: u64) -> Self {
         Self { generation, offset: 0 }
     }
@@ -24,7 +38,8 @@ impl RecordId {
     /// that the shard delivers in this process, for up to a trillion records in one generation.
     pub(crate) fn ordinal(self) -> u64 {
         const OFFSET_BITS: u32 = 40;
-        (self.generation << OFFSET_BITS) | self.offset.min((1 << OFFSET_BITS) - 1)
+        let offset = if self.is_probe() { 0 } else { self.offset };
+        (self.generation << OFFSET_BITS) | offset.min((1 << OFFSET_BITS) - 1)
     }
 
     pub(crate) fn new(generation: u64, offset: u64) -> Self {

@@ -36,6 +36,8 @@ pub(crate) struct RememberedAcks {
     pub(crate) inherited: AckMark,
     /// Whether no acks are listed, because the shard is about to be read again from its checkpoint.
     pub(super) is_withdrawn: bool,
+    /// Whether the list leaves out the skipped records and dead letters after the newest acknowledged record.
+    ends_at_ack: bool,
     /// The runs at the time of a rewind. Once set, they are used instead of the tracker's runs.
     frozen: Option<Vec<AckRun<'static>>>,
     sent: AckMarkSnapshot,
@@ -43,6 +45,16 @@ pub(crate) struct RememberedAcks {
 }
 
 impl RememberedAcks {
+    /// Creates the state without any acks. `ends_at_ack` is `true` if the next owner may need a probe.
+    pub(super) fn new(ends_at_ack: bool) -> Self {
+        Self { ends_at_ack, ..Self::default() }
+    }
+
+    /// Forgets all acks.
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.ends_at_ack);
+    }
+
     /// Returns whether the inherited mark lists this record, which must be of the current generation.
     pub(crate) fn is_in_inherited_mark(&self, record_id: RecordId) -> bool {
         record_id < RecordId::new(record_id.generation(), self.inherited.end())
@@ -71,7 +83,10 @@ impl RememberedAcks {
             return frozen.clone();
         }
         let mut runs = tracker.ack_runs().collect::<Vec<_>>();
-        runs.extend_from_slice(self.inherited.runs_from(tracker.end_before_sets()));
+        let inherited = self.inherited.runs_from(tracker.end_before_sets());
+        // The next owner takes the last listed record for the newest acknowledged one, and may need it as a probe (B3).
+        runs.retain(|run| !self.ends_at_ack || !inherited.is_empty() || run.end <= tracker.acked_count());
+        runs.extend_from_slice(inherited);
         // Later records with the same key can proceed once a record is given up. If that record is delivered again, the
         // later records must be repeated after it, so they are not listed.
         let given_up = tracker.given_up().next().map(RecordId::offset);

@@ -49,7 +49,6 @@ async fn a_bad_row_is_one_dead_letter_with_the_message_of_the_server() {
 async fn a_trial_shows_that_the_first_row_is_poison_and_is_rolled_back() {
     let job = Job::new(1, 0..300).await;
     let sink = job.sink();
-    // The usual grace of two minutes is longer than the test waits.
     let records = job
         .subscribe(
             &sink,

@@ -32,7 +32,7 @@ fn work() -> impl Strategy<Value = Work> {
 
 /// Plays records of two shards and checks the invariants of every run.
 async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
-    let harness = Harness::new(&["a", "b"]);
+    let harness = Harness::new(&["a", "b", "z"]);
     let named = |shard: usize| {
         works[shard].iter().enumerate().map(move |(i, work)| (format!("{}{i}", ["a", "b"][shard]), *work))
     };
@@ -45,6 +45,9 @@ async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
     let over = Mutex::new(BTreeSet::new());
     let handler = async |batch: Arc<Batch>| {
         let shard = batch.deliveries()[0].shard().to_string();
+        if shard == "z" {
+            return Ok(Vec::new());
+        }
         assert!(batch.iter().all(|delivery| delivery.shard().as_str() == shard) && batch.len() <= size);
         assert!(lock(&busy).insert(shard.clone()), "a shard has one call at a time");
         assert!(lock(&busy).len() <= n);
@@ -69,9 +72,15 @@ async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
     };
     let stats = subscription.stats_handle();
     let work = subscription.batches(size).unwrap().process(n, handler);
-    // If no call succeeds after a record has failed, its last attempt is repeated for two minutes (B3).
-    let poison = by_name.values().filter(|work| work.fails >= 2).count() as u64;
-    run(if in_order { work.in_order() } else { work }, seconds(200 + 120 * poison)).await;
+    let time = 60 + 5 * by_name.values().filter(|work| work.fails >= 1).count() as u64;
+    // A third shard shows that the handler works, without which no last attempt counts (B3).
+    let traffic = async {
+        for _ in 0..2 * time {
+            harness.kinesis.put("z", 1);
+            sleep(millis(500)).await;
+        }
+    };
+    futures::future::join(run(if in_order { work.in_order() } else { work }, seconds(time)), traffic).await;
     let done = done.into_inner().unwrap();
     for (shard, of) in [("a", &works[0]), ("b", &works[1])] {
         let at_first = done.iter().filter(|(name, attempt)| name.starts_with(shard) && *attempt == 1);
@@ -89,7 +98,7 @@ async fn play(works: [Vec<Work>; 2], n: usize, size: usize, in_order: bool) {
     let processed: BTreeSet<&String> = done.iter().map(|(name, _)| name).collect();
     assert_eq!(processed.len(), done.len(), "a record is settled once");
     assert_eq!(dead(&harness).len() + done.len(), by_name.len());
-    assert_eq!(stats.snapshot().shards.iter().map(|shard| shard.acked).sum::<u64>(), done.len() as u64);
+    assert_eq!(stats.snapshot().shards[..2].iter().map(|shard| shard.acked).sum::<u64>(), done.len() as u64);
 }
 
 // A8

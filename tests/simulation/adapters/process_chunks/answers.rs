@@ -33,6 +33,7 @@ async fn exactly_the_bad_rows_become_dead_letters_and_no_good_row_uses_an_attemp
         to_end(table.write(looked_up(subscribe(&harness, stream.stop_at_tip()).await), None)).await.unwrap();
         assert_eq!(dead_letters(&harness), BAD);
         assert_eq!(table.sorted_rows(), all_except(400, &BAD));
+        assert!(table.probes.get() <= 1);
         assert_eq!(table.highest_attempt.get(), 1);
     }
 }
@@ -135,7 +136,7 @@ async fn merged_subscriptions_both_recover_from_an_outage_and_find_their_bad_row
     let rows = stream::select(items(subscribe(&first, stream.clone()).await), items(subscribe(&second, stream).await));
     to_end(table.write(rows.boxed(), None)).await.unwrap();
     assert_eq!([dead_letters(&first), dead_letters(&second)], [["a7"], ["b9"]]);
-    assert_eq!((table.rows.borrow().len(), table.repeats()), (658, 0));
+    assert_eq!((table.rows.borrow().len(), table.repeats(), table.probes.get()), (658, 0, 2));
 }
 
 // B13, B17

@@ -31,9 +31,10 @@ async fn a_dropped_batch_counts_one_attempt_for_each_record() {
     drop(batch(&mut batches).await);
     // This batch shows that the sink works.
     batch(&mut batches).await.ack();
-    let again = batch(&mut batches).await;
-    assert_eq!(again.iter().map(Delivery::attempt).collect::<Vec<_>>(), [2, 2, 2]);
-    drop(again);
+    for _ in 0..3 {
+        let again = batch(&mut batches).await;
+        assert_eq!(again.iter().map(Delivery::attempt).collect::<Vec<_>>(), [2], "a last attempt comes alone");
+    }
     sleep(seconds(2)).await;
     assert_eq!(dead_letters(&harness), ["a0: dropped", "a1: dropped", "a2: dropped"]);
     assert_eq!(harness.checkpoint("a").await, "after a5");
@@ -48,9 +49,12 @@ async fn the_failed_records_of_a_batch_become_dead_letters_and_block_no_checkpoi
     make_suspects(&mut subscription, 6).await;
     let mut batches = subscription.batches(2).unwrap();
     let failed = |place: usize, _: &Delivery| place == 0;
-    assert_eq!(batch(&mut batches).await.commit_except(failed).await.unwrap(), Commit::Deferred);
+    assert_eq!(batch(&mut batches).await.commit_except(failed).await.unwrap(), Commit::Stored);
+    batch(&mut batches).await.ack();
     batch(&mut batches).await.nack_because("too many");
-    assert_eq!(batch(&mut batches).await.commit_first(1).await.unwrap(), Commit::Deferred);
+    batch(&mut batches).await.nack_because("too many");
+    batch(&mut batches).await.commit_first(1).await.unwrap();
+    batch(&mut batches).await.commit_first(0).await.unwrap();
     sleep(seconds(2)).await;
     assert_eq!(dead_letters(&harness), ["a0: given back", "a2: too many", "a3: too many", "a5: given back"]);
     assert_eq!(harness.checkpoint("a").await, "after a6");
@@ -64,8 +68,10 @@ async fn records_of_an_unyielded_batch_become_no_dead_letters() {
     let me = harness.instance("me");
     let mut subscription = me.subscribe(with_attempts(1)).await;
     make_suspects(&mut subscription, 3).await;
-    let mut batches = subscription.batches(10).unwrap().max_wait(seconds(60));
-    assert!(timeout(seconds(5), batches.next()).await.is_err());
+    // The last attempts wait in their batches while the handler is busy with the first.
+    let busy = subscription.batches(10).unwrap().process(1, |_| std::future::pending::<Result<(), &str>>());
+    let mut batches = Box::pin(busy);
+    assert!(timeout(seconds(50), &mut batches).await.is_err());
     drop(batches);
     sleep(seconds(5)).await;
     assert_eq!((dead_letters(&harness).len(), harness.checkpoint("a").await.as_str()), (0, "at a0"));

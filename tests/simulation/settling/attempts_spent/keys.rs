@@ -182,9 +182,9 @@ async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
 #[tokio::test(start_paused = true)]
 async fn a_record_that_only_waited_for_its_key_spends_no_attempt_and_keeps_its_place() {
     let harness = Harness::new(&["a"]);
-    harness.kinesis.put_keys("a", "xxxw");
+    harness.kinesis.put_keys("a", "xwxx");
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 3).await;
+    make_suspects(&mut subscription, 1).await;
     let work = async |delivery: Delivery| -> Result<(), KinesisError> {
         sleep(seconds(60)).await;
         delivery.ack();
@@ -205,5 +205,5 @@ async fn a_record_that_only_waited_for_its_key_spends_no_attempt_and_keeps_its_p
     };
     let by_key = (&mut subscription).buffer_by_key(10, shown);
     let done: Vec<String> = by_key.take(4).try_collect().await.unwrap();
-    assert_eq!(done, ["a4#1", "a1#1", "a2#1", "a5#1"]);
+    assert_eq!(done, ["a4#1", "a2#1", "a3#1", "a5#1"]);
 }

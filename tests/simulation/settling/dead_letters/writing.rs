@@ -30,6 +30,9 @@ async fn a_spent_record_is_written_unchanged_to_the_dead_letter_stream_and_then_
     let mut subscription = harness.instance("me").subscribe(with_attempts(3)).await;
     make_suspects(&mut subscription, 1).await;
     drop(next(&mut subscription).await);
+    // Only a success since the previous attempt lets the last attempt count (B3).
+    harness.kinesis.put("a", 1);
+    next(&mut subscription).await.ack();
     let last = next(&mut subscription).await.map(|bytes| bytes.len());
     assert_eq!((last.attempt(), *last.payload()), (3, 7));
     last.nack_because(format_args!("no such customer: {}", 17));
@@ -47,7 +50,7 @@ async fn a_spent_record_is_written_unchanged_to_the_dead_letter_stream_and_then_
     assert_eq!(str::from_utf8(&written[0].data).unwrap(), json);
     assert_eq!(letters(&harness)[0].record().arrived_at, Some(EPOCH));
     sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a1");
+    assert_eq!(harness.checkpoint("a").await, "after a2");
     let shard = stats(&subscription);
     assert_eq!((shard.redeliveries, shard.spent, shard.dead_letters, shard.in_flight), (2, 1, 1, 0));
     assert!(within(&mut subscription, seconds(200)).await.is_empty());

@@ -189,7 +189,9 @@ async fn a_poison_record_amid_overload_costs_one_dead_letter() {
         let subscription = harness.instance("me").subscribe(readme().stop_at_tip()).await;
         to_end(service.run(program, items(subscription))).await.unwrap();
         assert_eq!(Vec::from_iter(dead(&harness)), ["b70"], "{program:?}");
-        assert_eq!(service.stored().len(), 1_199, "{program:?}");
+        // The job's end may need a probe (B3).
+        assert_eq!(BTreeSet::from_iter(service.stored()).len(), 1_199, "{program:?}");
+        assert!(service.stored().len() <= 1_200, "{program:?}");
     }
 }
 

@@ -82,7 +82,8 @@ async fn bad_records_after_an_outage_are_not_taken_for_overload() {
     let logs = CapturedLogs::new();
     let harness = backlog(1, 200);
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 20_000 || name.ends_with('7')) };
-    run_for(200, service.run(Program::Handle, items(harness.instance("me").subscribe(readme()).await))).await;
+    let records = items(harness.instance("me").subscribe(readme().stop_at_tip()).await);
+    service.run(Program::Handle, records).await.unwrap();
     assert_eq!((dead(&harness).len(), logs.with("overloaded").len()), (20, 0));
 }
 

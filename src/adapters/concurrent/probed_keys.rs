@@ -1,0 +1,42 @@
+//! Keeps the future of a probe apart from the other futures of its key (B3).
+//!
+//! A probe is older than the failing records that block its key, so it bypasses the key's queue. But a newer record that
+//! ran at the same time could be overwritten by it.
+
+use super::waiting::SlotWaiter;
+
+/// The keys for which a probe is running, and the deliveries that wait for it to end.
+pub(super) struct ProbedKeys<T> {
+    running: Vec<u64>,
+    waiting: Vec<SlotWaiter<T>>,
+}
+
+impl<T> ProbedKeys<T> {
+    pub(super) fn new() -> Self {
+        Self { running: Vec::new(), waiting: Vec::new() }
+    }
+
+    #[inline]
+    pub(super) fn is_running(&self, queue: u64) -> bool {
+        self.running.contains(&queue)
+    }
+
+    pub(super) fn waiting_count(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn on_start(&mut self, queue: u64) {
+        self.running.push(queue);
+    }
+
+    /// Holds a delivery until the probe of its key has ended.
+    pub(super) fn wait(&mut self, waiter: SlotWaiter<T>) {
+        self.waiting.push(waiter);
+    }
+
+    /// Records that the probe of `queue` has ended, and returns the deliveries that have waited for it.
+    pub(super) fn on_end(&mut self, queue: u64) -> Vec<SlotWaiter<T>> {
+        self.running.retain(|running| *running != queue);
+        self.waiting.extract_if(.., |waiter| waiter.start_kind.queue_id() == Some(queue)).collect()
+    }
+}

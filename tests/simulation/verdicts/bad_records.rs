@@ -1,0 +1,182 @@
+//! Bad records become dead letters, also where no new record can pass them.
+
+use futures::future::join;
+use tokio::time::sleep;
+
+use super::{
+    ENDINGS, Handle, HandleInKeyOrder, KeyedLoop, Loop, ORDERED, Process, ProcessChunks, ProcessInOrder, Table, index,
+    letters, put_with_keys, with_letters,
+};
+use crate::{
+    DeliveryStreamExt,
+    simulation::{
+        model::harness::{CapturedLogs, Harness, millis, name, seconds},
+        sinks::database::dead,
+    },
+};
+
+/// A shard whose last `bad` records of 200 are bad, and which is split. Each child has 100 good records.
+fn split_after(bad: usize) -> (Harness, Table) {
+    let harness = Harness::new(&["a"]);
+    put_with_keys(&harness, 200, 50);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 100);
+    harness.kinesis.put("c", 100);
+    (harness, Table::new().refusing(move |record| record.starts_with('a') && index(record) >= 200 - bad))
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn one_bad_record_in_each_ordered_key_does_not_stop_the_service() {
+    for (ending, keys) in ORDERED.into_iter().flat_map(|ending| [(ending, 12), (ending, 1)]) {
+        let harness = Harness::new(&["a"]);
+        put_with_keys(&harness, 1_800, keys);
+        let table = Table::new().refusing(|record| (100..112).contains(&index(record)));
+        ending.serve(&harness, with_letters(), &table, 400).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (1_788, 12), "{ending:?}, {keys}");
+        assert!(table.repeats() <= 12, "{ending:?}, {keys}");
+        table.assert_no_older_value((ending, keys));
+    }
+}
+
+// B3, A5
+#[tokio::test(start_paused = true)]
+async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
+    for ending in ENDINGS {
+        let harness = Harness::new(&["a"]);
+        put_with_keys(&harness, 200, 50);
+        let table = Table::new().refusing(|record| (48..78).contains(&index(record)));
+        ending.serve(&harness, with_letters().max_in_flight(12), &table, 900).await.unwrap();
+        // The last bad records leave room, and may wait for the next record.
+        assert_eq!(table.len(), 170, "{ending:?}");
+        assert!((19..=30).contains(&letters(&harness)), "{ending:?}");
+    }
+}
+
+// B3, H1
+#[tokio::test(start_paused = true)]
+async fn bad_records_at_the_end_of_a_shard_do_not_block_its_children() {
+    for (ending, bad) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 20)]) {
+        let (harness, table) = split_after(bad);
+        ending.serve(&harness, with_letters(), &table, 500).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}, {bad}");
+        // In order, each bad record is an incident of its own. Ten at once also need a probe to end their "outage".
+        let most = if ending == ProcessInOrder { bad } else { bad.min(2) };
+        assert!(table.repeats() <= most, "{} repeats, {ending:?}, {bad}", table.repeats());
+    }
+}
+
+// B3, H1, A17
+#[tokio::test(start_paused = true)]
+async fn that_holds_whenever_a_deploy_comes() {
+    for (ending, remembers) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+        for (bad, deploy_at) in [(20, 3), (20, 25), (20, 45), (3, 10), (3, 25), (3, 45)] {
+            let (harness, table) = split_after(bad);
+            let stream = || if remembers { with_letters().remember_acks() } else { with_letters() };
+            ending.serve(&harness, stream(), &table, deploy_at).await.unwrap();
+            ending.serve(&harness, stream(), &table, 500).await.unwrap();
+            let scene = (ending, remembers, bad, deploy_at);
+            assert_eq!((table.len(), dead(&harness).len()), (400 - bad, bad), "{scene:?}");
+        }
+    }
+}
+
+// B3, A17
+#[tokio::test(start_paused = true)]
+async fn after_a_deploy_the_probe_is_no_record_that_was_filtered_out() {
+    for (remembers, bad) in [(false, "a20"), (true, "a20"), (true, "a8")] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(move |record| record == bad));
+        harness.kinesis.put("a", 21);
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+        for time in [5, 60] {
+            let stream = if remembers { with_letters().remember_acks() } else { with_letters() };
+            let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(time)));
+            let kept = records.filter_acking(|record| index(name(record)).is_multiple_of(4) && name(record) != "a16");
+            let kept = kept.filter_acking(|record| name(record) != "a20" || bad == "a20");
+            Handle.run(kept, &table).await.unwrap();
+        }
+        assert_eq!((letters(&harness), harness.checkpoint("b").await.as_str()), (1, "after b0"), "{remembers}, {bad}");
+    }
+}
+
+// B3, H1
+#[tokio::test(start_paused = true)]
+async fn a_bad_record_that_begins_a_child_is_tested_with_a_record_of_the_parent() {
+    for ending in ORDERED {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "b0"));
+        harness.kinesis.put_keys("a", "kkk");
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put_keys("b", "kkk");
+        ending.serve(&harness, with_letters(), &table, 60).await.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (5, 1, 1), "{ending:?}");
+        table.assert_no_older_value(ending);
+    }
+}
+
+// B3, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_ends_although_some_of_its_records_are_bad() {
+    for (ending, bad) in ENDINGS.into_iter().flat_map(|it| [(it, 0..1), (it, 50..51), (it, 99..100), (it, 70..100)]) {
+        let (harness, letters_due) = (Harness::new(&["a", "z"]), bad.len());
+        put_with_keys(&harness, 100, 50);
+        harness.kinesis.put("z", 1);
+        let table = Table::new().refusing(move |record| record.starts_with('a') && bad.contains(&index(record)));
+        ending.serve(&harness, with_letters().stop_at_tip(), &table, 900).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (101 - letters_due, letters_due), "{ending:?}");
+        assert!(harness.millis() < 900_000, "{ending:?}");
+    }
+}
+
+// B3, L10
+#[tokio::test(start_paused = true)]
+async fn on_a_quiet_shard_a_bad_record_waits_for_the_next_record_and_says_so() {
+    // In the other endings, the records that have shared its batch bring the evidence.
+    for ending in [Handle, Process, ProcessChunks, Loop, HandleInKeyOrder, KeyedLoop] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a2"));
+        let logs = CapturedLogs::new();
+        put_with_keys(&harness, 5, 5);
+        let records = harness.instance("me").subscribe(with_letters()).await;
+        let stats = records.stats_handle();
+        let watch = async {
+            harness.until(600_000).await;
+            assert_eq!((table.len(), letters(&harness)), (4, 0), "{ending:?}");
+            let health = stats.snapshot().health().to_string();
+            assert!(health.contains("another record succeeds"), "{health}, {ending:?}");
+            put_with_keys(&harness, 1, 1);
+        };
+        join(ending.run(records.close_on(sleep(seconds(640))), &table), watch).await.0.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (5, 1, 0), "{ending:?}");
+        assert_eq!(logs.with("a record keeps its last attempt").len().min(1), 1);
+    }
+}
+
+// A17, B3, E5
+#[tokio::test(start_paused = true)]
+async fn two_instances_do_not_pass_a_shard_with_a_bad_leftover_back_and_forth() {
+    for is_split in [false, true] {
+        let harness = Harness::new(&["a", "z"]);
+        let table = Table::new().refusing(|record| index(record) == 3);
+        harness.kinesis.put("a", 50);
+        harness.kinesis.put("z", 50);
+        let serve = async |owner, from| {
+            sleep(seconds(from)).await;
+            let records = harness.instance(owner).subscribe(with_letters().remember_acks()).await;
+            Handle.run(records.close_on(sleep(seconds(600 - from))), &table).await.unwrap();
+        };
+        let go_on = async {
+            sleep(seconds(500)).await;
+            if is_split {
+                harness.kinesis.split("a", ["b", "c"]);
+                harness.kinesis.split("z", ["x", "y"]);
+            }
+            for shard in if is_split { ["b", "x"] } else { ["a", "z"] } {
+                harness.kinesis.put(shard, 1);
+                sleep(millis(1)).await;
+            }
+        };
+        join(join(serve("me", 0), serve("you", 2)), go_on).await;
+        assert_eq!((table.len(), letters(&harness)), (100, 2), "{is_split}");
+        assert!(table.repeats() <= 2, "{}", table.repeats());
+    }
+}

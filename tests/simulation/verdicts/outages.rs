@@ -1,0 +1,153 @@
+//! Good records stay, however long the sink is down.
+
+use futures::{StreamExt, future::join};
+use tokio::time::{Instant, sleep};
+
+use super::{ENDINGS, ORDERED, Table, index, letters, put_with_keys, with_letters};
+use crate::{
+    Delivery, DeliveryStreamExt, KinesisError,
+    simulation::model::harness::{CapturedLogs, Harness, millis, name, seconds},
+};
+
+fn down_during(from: u64, until: u64) -> Table {
+    Table::new().down(move |time| (seconds(from)..seconds(until)).contains(&time))
+}
+
+// B3, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_whose_sink_stays_down_fails_and_leaves_its_records_to_the_next_run() {
+    for (ending, records, down_from) in ENDINGS.into_iter().flat_map(|it| [(it, 300, 0), (it, 3, 0), (it, 300, 15)]) {
+        let harness = Harness::new(&["a"]);
+        put_with_keys(&harness, records, 20);
+        let table = Table::new().down(move |time| (millis(down_from)..seconds(600)).contains(&time));
+        let failed = ending.serve(&harness, with_letters().stop_at_tip(), &table, 3_600).await;
+        let scene = (ending, records, down_from, harness.millis());
+        assert!(matches!(failed, Err(KinesisError::Lasting { .. })), "{failed:?}, {scene:?}");
+        assert!((120_000..200_000).contains(&harness.millis()), "{scene:?}");
+        harness.until(600_000).await;
+        ending.serve(&harness, with_letters().stop_at_tip(), &table, 3_600).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (records, 0), "{scene:?}");
+    }
+}
+
+// B3, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_outlasts_an_outage_that_is_shorter_than_its_patience() {
+    for ending in ENDINGS {
+        let (harness, table) = (Harness::new(&["a"]), down_during(0, 300));
+        put_with_keys(&harness, 30, 20);
+        ending.serve(&harness, with_letters().stop_at_tip().patience(seconds(360)), &table, 3_600).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (30, 0), "{ending:?}");
+    }
+}
+
+// B3, H1
+#[tokio::test(start_paused = true)]
+async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
+    for ending in ENDINGS {
+        let (harness, table) = (Harness::new(&["a"]), down_during(5, 905));
+        let produce = async {
+            put_with_keys(&harness, 10, 20);
+            sleep(seconds(10)).await;
+            put_with_keys(&harness, 301, 20);
+            sleep(seconds(30)).await;
+            harness.kinesis.split("a", ["b", "c"]);
+            harness.kinesis.put("b", 10);
+        };
+        join(ending.serve(&harness, with_letters(), &table, 960), produce).await.0.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (321, 0), "{ending:?}");
+        assert!(table.repeats() <= 1, "{ending:?}");
+    }
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
+    let scenes = ENDINGS.map(|ending| (ending, 9, 200)).into_iter().chain(ORDERED.map(|ending| (ending, 90, 20)));
+    for (ending, records, pause) in scenes {
+        let (harness, table) = (Harness::new(&["a"]), down_during(5, 1_805));
+        let produce = async {
+            for _ in 0..=records {
+                put_with_keys(&harness, 1, 1);
+                sleep(seconds(pause)).await;
+            }
+        };
+        join(ending.serve(&harness, with_letters(), &table, 1_900), produce).await.0.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (records + 1, 0), "{ending:?}, {records}");
+    }
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
+    let mut lost = Vec::new();
+    // The milliseconds of each phase, the seconds of flapping, and the milliseconds between two records.
+    let scenes = [(300, 3, 0), (700, 5, 100), (1_000, 6, 200), (1_500, 10, 500), (2_500, 12, 100), (400, 12, 300)];
+    for (ending, scene @ (phase, flaps_for, pause)) in ENDINGS.into_iter().flat_map(|it| scenes.map(|at| (it, at))) {
+        let harness = Harness::new(&["a"]);
+        let table = Table::new().down(move |time| {
+            let is_down_phase = (time.as_millis() / phase).is_multiple_of(2);
+            if time < seconds(flaps_for) { is_down_phase } else { time < seconds(flaps_for + 60) }
+        });
+        let produce = async {
+            for at in 0..300 {
+                harness.kinesis.put_keyed("a", &at.to_string(), "quake".into());
+                sleep(millis(pause)).await;
+            }
+        };
+        join(ending.serve(&harness, with_letters(), &table, 200), produce).await.0.unwrap();
+        lost.extend((table.len() < 300).then(|| (ending, scene, letters(&harness), table.len())));
+    }
+    assert_eq!(lost, []);
+}
+
+// A14
+#[tokio::test(start_paused = true)]
+async fn the_attempts_of_a_lookup_span_as_long_as_those_of_handle() {
+    for (fails_for, expected) in [(14, 0), (17, 1)] {
+        let (harness, table, start) = (Harness::new(&["a"]), Table::new(), Instant::now());
+        let look_up = async |record: &Delivery| {
+            if index(name(record)) == 0 && start.elapsed() < seconds(fails_for) { Err("no such key") } else { Ok(()) }
+        };
+        let records = harness.instance("me").subscribe(with_letters()).await.close_on(sleep(seconds(40)));
+        let handled = records.map_retrying(8, look_up).handle(8, async |found| table.write([found]).await);
+        let produce = async {
+            for _ in 0..300 {
+                harness.kinesis.put("a", 1);
+                sleep(millis(100)).await;
+            }
+        };
+        join(handled, produce).await.0.unwrap();
+        assert_eq!((letters(&harness), table.len()), (expected, 300 - expected));
+    }
+}
+
+// B3, A10
+#[tokio::test(start_paused = true)]
+async fn a_job_whose_lookup_and_files_both_fail_makes_no_dead_letter() {
+    let (harness, table) = (Harness::new(&["a"]), down_during(0, 560));
+    harness.kinesis.put("a", 1_000);
+    let records = harness.instance("me").subscribe(with_letters().stop_at_tip().patience(seconds(900))).await;
+    let found = records.map_retrying(64, async |record| table.write([record]).await);
+    let mut files = Box::pin(found.fold_by_shard(|_| 0, |rows, _| Ok::<_, &str>(*rows += 1).map(|()| 1)));
+    let mut rows = 0;
+    while let Some(file) = files.next().await {
+        let file = file.unwrap();
+        rows += file.value;
+        file.acks.ack();
+    }
+    assert_eq!((rows, letters(&harness)), (1_000, 0));
+}
+
+// B3, B9
+#[tokio::test(start_paused = true)]
+async fn a_lookup_that_keeps_failing_after_take_ends_the_program_with_an_error() {
+    let (harness, table, logs) = (Harness::new(&["a"]), down_during(0, 3_600), CapturedLogs::new());
+    harness.kinesis.put("a", 20);
+    let records = harness.instance("me").subscribe(with_letters()).await.take(3);
+    let found = records.map_retrying(8, async |record| table.write([record]).await);
+    let failed = found.handle(8, async |_| Ok::<_, &str>(())).await;
+    assert!(matches!(failed, Err(KinesisError::Lasting { .. })), "{failed:?}");
+    assert_eq!((letters(&harness), harness.checkpoint("a").await.as_str()), (0, "at a0"));
+    assert_eq!(logs.with("no record can show whether the sink works").len(), 1);
+}

@@ -1,0 +1,80 @@
+//! Good records and parts that fail together with a bad one.
+
+use std::sync::Mutex;
+
+use futures::future::join;
+use tokio::time::sleep;
+
+use super::{BatchLoop, ChunkLoop, Table, index, letters, put_with_keys, with_letters};
+use crate::{
+    Delivery, DeliveryStreamExt, HandlerError, KinesisError,
+    simulation::model::harness::{Harness, millis, seconds},
+    util::mutex::lock,
+};
+
+// A7, B3
+#[tokio::test(start_paused = true)]
+async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
+    // The records, the milliseconds between them, and the attempts.
+    let scenes = [(300, 0, 5), (300, 10, 5), (300, 0, 1), (300, 10, 2), (8, 0, 5), (3_000, 2, 5)];
+    for (ending, scene) in [BatchLoop, ChunkLoop].into_iter().flat_map(|it| scenes.map(|scene| (it, scene))) {
+        let (harness, (records, pause, attempts)) = (Harness::new(&["a"]), scene);
+        let table = Table::new().refusing(move |record| index(record) % 60 == 7 && index(record) < records);
+        let produce = async {
+            for _ in 0..records {
+                put_with_keys(&harness, 1, 1);
+                sleep(millis(pause)).await;
+            }
+            for _ in 0..20 {
+                sleep(seconds(10)).await;
+                put_with_keys(&harness, 1, 1);
+            }
+        };
+        join(ending.serve(&harness, with_letters().max_attempts(attempts), &table, 300), produce).await.0.unwrap();
+        let bad = records.div_ceil(60);
+        assert_eq!((table.len(), letters(&harness)), (records + 20 - bad, bad), "{ending:?}, {scene:?}");
+    }
+}
+
+// A9
+#[tokio::test(start_paused = true)]
+async fn the_other_parts_of_a_record_that_is_given_up_are_still_handled() {
+    for scene @ (in_key_order, rejects) in [(false, true), (true, true), (false, false), (true, false)] {
+        let (harness, handled) = (Harness::new(&["a"]), Mutex::new(Vec::new()));
+        harness.kinesis.put_keys("a", "kk");
+        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let write = async |part: &Delivery<usize>| -> anyhow::Result<()> {
+            sleep(millis(10)).await;
+            match 100 * index(part.sequence_number().as_str()) + *part.payload() {
+                100 if rejects => return Err(HandlerError::reject("bad").into()),
+                100 => anyhow::bail!("bad"),
+                row => lock(&handled).push(row),
+            }
+            Ok(())
+        };
+        let handle = records.split_each(|_| Ok::<_, &str>(0..100_usize)).handle(32, write);
+        if in_key_order { handle.in_key_order().await } else { handle.await }.unwrap();
+        let mut handled = handled.into_inner().unwrap();
+        assert!(!in_key_order || handled.is_sorted(), "{handled:?}");
+        handled.sort_unstable();
+        assert!(handled.len() <= 200, "{scene:?}");
+        handled.dedup();
+        assert_eq!((handled.len(), letters(&harness)), (199, 1), "{scene:?}");
+    }
+}
+
+// A13
+#[tokio::test(start_paused = true)]
+async fn records_that_are_mostly_written_are_no_run_of_rejections() {
+    for (parts, bad, stops) in [(50, 1, false), (50, 49, true), (2, 1, true)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 300);
+        let records = harness.instance("me").subscribe(with_letters().stop_after_rejections(100).stop_at_tip()).await;
+        let write = async |part: &Delivery<usize>| {
+            if *part.payload() >= parts - bad { Err(HandlerError::reject("bad")) } else { Ok(()) }
+        };
+        let result = records.split_each(|_| Ok::<_, &str>(0..parts)).handle(8, write).await;
+        assert_eq!(matches!(result, Err(KinesisError::Invalid { .. })), stops, "{result:?}, {bad} of {parts}");
+        assert!(stops || letters(&harness) == 300);
+    }
+}
