@@ -38,7 +38,7 @@ pub(crate) struct Consumers {
     /// The times to live from which each instance has one, as during a rolling deployment that changes it.
     ttls: &'static [u64],
     max_attempts: Option<u32>,
-    has_dead_letters: bool,
+    pub(crate) has_dead_letters: bool,
 }
 
 impl Consumers {

@@ -1,8 +1,8 @@
 //! A fleet on one stream and one lease table: one to eight processes, each with a separate clock. They come and go,
 //! pause for longer than a lease lives, die, and lose responses, while the stream splits and merges. [`Oracle`] checks
 //! the invariants. In the end, when everything is read and the fleet is at rest, a newcomer gets its share. Then the
-//! lease table is away for everybody, or one instance cannot reach Kinesis, and the stream may be read once more,
-//! or after a pause beyond its retention. A seed replays exactly.
+//! lease table is away for everybody, one instance cannot reach Kinesis, or the sink is down and refuses bad records. The
+//! stream may then be read once more, or after a pause beyond its retention. A seed replays exactly.
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..10000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run.
@@ -45,6 +45,7 @@ use crate::{
 mod faults;
 mod long_pause;
 mod node;
+mod ordeal;
 mod outages;
 mod recovery;
 mod replay;
@@ -306,7 +307,7 @@ fn play(seed: u64) -> Outcome {
     match fleet.rng.below(4) {
         0 => fleet.lose_the_table(),
         1 => fleet.cut_one_off(),
-        _ => {}
+        _ => fleet.outlast_the_sink(),
     }
     fleet.close();
     match fleet.rng.below(4) {

@@ -9,6 +9,7 @@
 //!   that was settled. A record whose commit returned `Stored` is covered, under one epoch.
 //! - A record counts as settled, too, once it is a dead letter. Then it was given back as often as the subscription
 //!   allows. An error settles nothing.
+//! - An outage makes no dead letter, and a probe repeats only a settled record.
 //! - A checkpoint is reported as lost only if the service no longer keeps it, and only once under each lease.
 //! - Epochs grow by one, and an old epoch writes nothing. An instance takes a lease from another one only after the
 //!   lease stood still for its time to live. From then on the old owner delivers nothing.
@@ -30,10 +31,11 @@ mod counts;
 mod latency;
 mod lease_writes;
 mod losses;
+mod ordeal;
 mod recorded_table;
 mod replay;
 
-pub(crate) use self::{counts::Counts, recorded_table::RecordedTable};
+pub(crate) use self::{counts::Counts, ordeal::Ordeal, recorded_table::RecordedTable};
 
 /// How many entries of its log a run prints.
 const LOG: &str = "KINESIS_STREAM_LOG";
@@ -75,6 +77,7 @@ pub(crate) struct Oracle {
     pub(crate) faults_are_over: bool,
     /// Workers do not pause between records, so that a record waits for the library alone.
     pub(crate) workers_are_quick: bool,
+    pub(crate) ordeal: Option<Ordeal>,
 }
 
 /// The true state of one shard.
@@ -196,6 +199,7 @@ impl Oracle {
             fingerprint: DefaultHasher::new(),
             faults_are_over: false,
             workers_are_quick: false,
+            ordeal: None,
         }
     }
 

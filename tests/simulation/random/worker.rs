@@ -59,7 +59,11 @@ impl Worker {
         loop {
             match timeout(seconds(5), batches.next()).await {
                 Ok(None) => break,
-                Ok(Some(Ok(batch))) if batch.len() > 1 && self.rng.one_in(3) => commit(&self.oracle, batch).await,
+                Ok(Some(Ok(batch)))
+                    if batch.len() > 1 && self.rng.one_in(3) && batch.iter().all(|it| self.writes(it)) =>
+                {
+                    commit(&self.oracle, batch).await
+                }
                 Ok(Some(Ok(batch))) => held.deliveries.extend(batch),
                 Ok(Some(Err(_))) | Err(_) => {}
             }
@@ -76,6 +80,12 @@ impl Worker {
                 self.settle(delivery).await;
             }
         }
+    }
+
+    /// Whether the sink takes this record now.
+    fn writes(&self, delivery: &Delivery) -> bool {
+        let oracle = lock(&self.oracle);
+        !delivery.is_probe() && !oracle.is_down() && !oracle.is_bad(&record(delivery))
     }
 
     fn faults_are_over(&self) -> bool {
@@ -99,6 +109,15 @@ impl Worker {
 
     async fn settle(&mut self, delivery: Delivery) {
         let (record, epoch) = (record(&delivery), delivery.epoch());
+        if delivery.is_probe() {
+            let is_down = lock(&self.oracle).is_down();
+            let fails = is_down || !self.faults_are_over() && self.rng.one_in(5);
+            return if fails { delivery.nack() } else { delivery.ack() };
+        }
+        if !self.writes(&delivery) {
+            lock(&self.oracle).given_back(&record, epoch);
+            return delivery.nack();
+        }
         match self.rng.below(10) {
             n @ 0..2 if !self.never_gives_back && !self.faults_are_over() => {
                 lock(&self.oracle).given_back(&record, epoch);
@@ -130,7 +149,8 @@ struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let mut oracle = lock(&self.oracle);
-        self.deliveries.iter().for_each(|delivery| oracle.given_back(&record(delivery), delivery.epoch()));
+        let deliveries = self.deliveries.iter().filter(|delivery| !delivery.is_probe());
+        deliveries.for_each(|delivery| oracle.given_back(&record(delivery), delivery.epoch()));
     }
 }
 
@@ -156,6 +176,7 @@ fn observe(
 ) {
     let mut oracle = lock(oracle);
     match item {
+        Ok(delivery) if delivery.is_probe() => oracle.probed(&record(delivery), delivery.epoch()),
         Ok(delivery) => {
             let record = record(delivery);
             oracle.delivered(&record, delivery.epoch(), delivery.attempt());

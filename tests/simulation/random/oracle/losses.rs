@@ -53,7 +53,8 @@ impl Oracle {
     }
 
     /// Notes that a record became a dead letter.
-    fn spent(&mut self, (shard, index): &RecordRef) {
+    fn spent(&mut self, record @ (shard, index): &RecordRef) {
+        self.check_verdict(record);
         self.log.push(format!("{shard}{index} is spent at {} ms", self.clock.millis()));
         let max = self.max_attempts;
         let model = self.models.get_mut(shard).unwrap();
@@ -73,7 +74,8 @@ impl Oracle {
     }
 
     /// Notes that a subscription has yielded a record in an error, which leaves the record unsettled.
-    pub(crate) fn left_unsettled(&mut self, by: &str, (shard, index): &RecordRef) {
+    pub(crate) fn left_unsettled(&mut self, by: &str, record @ (shard, index): &RecordRef) {
+        self.check_verdict(record);
         self.note(&format!("{by} yields {shard}{index} in an error"));
         self.stalled_owners.insert(by.to_owned());
         let mut attempts = self.models[shard].epochs.values().filter_map(|term| term.open.get(index));

@@ -84,8 +84,14 @@ impl Content {
 
     /// Splits a shard, or merges two. Returns what it did.
     pub(super) fn reshard(&mut self, rng: &mut Rng) -> String {
+        let open = self.open_shards();
+        self.close(open[rng.index(open.len())], rng)
+    }
+
+    /// Splits this shard, or merges it with another. Returns what it did.
+    pub(super) fn close(&mut self, shard: u64, rng: &mut Rng) -> String {
         let mut open = self.open_shards();
-        let mut parents = vec![open.swap_remove(rng.index(open.len()))];
+        let mut parents = vec![open.swap_remove(open.iter().position(|open| *open == shard).unwrap())];
         let mut children = vec![self.shards + 1];
         if open.len() > 1 || open.len() == 1 && rng.one_in(2) {
             parents.push(*rng.pick(&open));

@@ -11,7 +11,7 @@ use super::{
     fleet::Fleet,
     item::STREAMS,
     node::Node,
-    obstruction,
+    obstruction, ordeal,
     plan::{Obstruction, Setting, Sink},
     world::World,
 };
@@ -60,6 +60,7 @@ impl Fleet {
                 self.until_all_has_arrived();
                 self.until_healthy();
             }
+            ordeal::play(self);
             // A position that lies before the last rows shows only at the next start.
             self.close();
             self.trickle();
@@ -101,7 +102,7 @@ impl Fleet {
     }
 
     /// Lets time pass until the sinks hold all that was put so far. That may take as long as items keep arriving.
-    fn until_all_has_arrived(&mut self) {
+    pub(super) fn until_all_has_arrived(&mut self) {
         self.pass(1);
         let before = self.world.clock.millis();
         self.until_none_is_left(|world| {
@@ -171,7 +172,7 @@ impl Fleet {
         });
     }
 
-    fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         self.note("all close");
         for node in std::mem::take(&mut self.nodes) {
             node.close();

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::{
     super::nemesis::{inject_faults, inject_outage, take_table_away},
+    item::RecordId,
     node::Node,
     plan::{Leases, Plan, Setting, Sink, Weather},
     starts::{Backup, SINK_DELAY},
@@ -176,12 +177,13 @@ impl Fleet {
         }
     }
 
-    fn put_one(&mut self, stream: usize, shard: u64) {
+    pub(super) fn put_one(&mut self, stream: usize, shard: u64) -> Vec<RecordId> {
         let user_records = if self.world.plan.has(Setting::Aggregates) { 1 + self.rng.index(3) } else { 1 };
         let records = lock(&self.world.streams[stream]).put(shard, user_records, &mut self.rng);
-        for record in records {
-            self.world.oracle().put(record);
+        for record in &records {
+            self.world.oracle().put(*record);
         }
+        records
     }
 
     /// Lets this many milliseconds pass. Fails at the first violation.

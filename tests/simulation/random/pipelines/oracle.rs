@@ -16,10 +16,6 @@ use crate::{TooOld, simulation::model::clock::Clock};
 /// The `max_age` of a run that has one, in milliseconds.
 pub(super) const MAX_AGE: u64 = 20_000;
 
-/// How long a record keeps its last attempt if nothing shows that the sink works: twice the longest `retry_backoff`.
-/// The clock of a process may be 5 % fast.
-const GRACE: u64 = 7_500;
-
 /// Where an item belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
@@ -42,8 +38,11 @@ pub(super) struct Oracle {
     written_at: BTreeMap<RecordId, u64>,
     /// The records that a function of the program has failed.
     blamed: BTreeSet<RecordId>,
-    /// The records that have failed in one outage: when they first did, and when that outage ends.
-    in_outage: BTreeMap<RecordId, (u64, u64)>,
+    /// The records that have failed in one outage, each with the end of that outage.
+    in_outage: BTreeMap<RecordId, u64>,
+    /// The records that always fail, and the good records that were put around them.
+    bad: BTreeSet<RecordId>,
+    bystanders: BTreeSet<RecordId>,
     /// What was put before the first start of a consumer that does not read history.
     history: BTreeSet<Item>,
     /// What the sink has never got of that history, which a start reads once it has been given `horizon()`.
@@ -73,6 +72,8 @@ impl Oracle {
             written_at: BTreeMap::new(),
             blamed,
             in_outage: BTreeMap::new(),
+            bad: BTreeSet::new(),
+            bystanders: BTreeSet::new(),
             history,
             unwritten_history: BTreeSet::new(),
             rows,
@@ -145,8 +146,7 @@ impl Oracle {
     /// Notes that these items have failed in an outage that ends at this time. A second outage looks like poison.
     pub(super) fn failed_in_outage(&mut self, items: &[Item], until: u64) {
         for item in items {
-            let (_, first_until) = *self.in_outage.entry(item.record).or_insert((self.clock.millis(), until));
-            if first_until != until {
+            if *self.in_outage.entry(item.record).or_insert(until) != until {
                 self.blamed.insert(item.record);
             }
         }
@@ -156,7 +156,25 @@ impl Oracle {
     fn may_fall_to_outage(&self, record: RecordId) -> bool {
         // Two sinks that the program settles by hand count as one function.
         let has_other_sink = self.plan.any(|step| matches!(step, Step::TeeToSet(_)));
-        self.in_outage.get(&record).is_some_and(|(since, _)| has_other_sink || self.clock.millis() >= since + GRACE)
+        has_other_sink && self.in_outage.contains_key(&record)
+    }
+
+    /// Notes records that always fail, or good records beside them.
+    pub(super) fn classify(&mut self, records: &[RecordId], are_bad: bool) {
+        if are_bad { &mut self.bad } else { &mut self.bystanders }.extend(records);
+    }
+
+    pub(super) fn has_bad(&self, items: &[Item]) -> bool {
+        items.iter().any(|item| self.bad.contains(&item.record))
+    }
+
+    /// Whether a record is to blame. A bystander that has shared a write with a bad record is not, unless an outage has
+    /// failed it too, or the library cannot give its last attempt a write of its own.
+    fn is_to_blame(&self, record: RecordId) -> bool {
+        let is_protected = self.bystanders.contains(&record)
+            && !self.in_outage.contains_key(&record)
+            && self.plan.isolates_last_attempts();
+        self.blamed.contains(&record) && !is_protected
     }
 
     /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
@@ -171,7 +189,7 @@ impl Oracle {
         }
         let is_dropped = reason == "dropped" || reason == "dropped by a panic" && self.plan.panics.is_some();
         let is_by_program = is_dropped && self.plan.may_drop_deliveries();
-        if !self.blamed.contains(&record) && !self.may_fall_to_outage(record) && !is_by_time && !is_by_program {
+        if !self.is_to_blame(record) && !self.may_fall_to_outage(record) && !is_by_time && !is_by_program {
             self.violate(format!(
                 "blameless: {record:?} is given up as {reason:?}, although at most an outage has failed it"
             ));

@@ -78,6 +78,14 @@ pub(super) enum Obstruction {
     Sink { failure: Failure, is_alone: bool },
 }
 
+/// Which function fails the records that always fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BadRecordSite {
+    Sink,
+    /// The lookups under `map_retrying`.
+    Lookup,
+}
+
 /// A step between the source and the sink. Times are in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -469,6 +477,27 @@ impl Plan {
     /// Whether the sink gets the items of a shard in their order.
     pub(super) fn is_ordered(&self) -> bool {
         self.is_exactly_once() && !matches!(self.sink, Sink::Folds(_))
+    }
+
+    /// The function that may fail bad records, because a probe can reach it (B3).
+    pub(super) fn bad_record_site(&self) -> Option<BadRecordSite> {
+        let is_manual = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::EachChunk { .. });
+        let has_step = matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::ProcessChunks(_));
+        // A chunk that cannot fill holds a probe too. No probe reaches the program's own code beside an `AckSet`.
+        if self.has_chunks() {
+            None
+        } else if has_step || is_manual && !self.any(|step| matches!(step, Step::TeeToSet(_))) {
+            Some(BadRecordSite::Sink)
+        } else {
+            self.any(|step| matches!(step, Step::Retrying { .. })).then_some(BadRecordSite::Lookup)
+        }
+    }
+
+    /// Whether a last attempt gets a write of its own. In a plain chunk, that holds only without a
+    /// resequencer, and against the records of its own stream.
+    pub(super) fn isolates_last_attempts(&self) -> bool {
+        !matches!(self.sink, Sink::EachChunk { .. })
+            || self.source.streams == 1 && !self.any(|step| step == Step::Resequence)
     }
 
     /// Whether nothing but the sink gives an item back.

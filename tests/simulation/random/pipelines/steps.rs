@@ -21,7 +21,7 @@ use super::{
     item::{Flow, Item, Payload, generation, items},
     lockstep::in_lockstep,
     oracle::Place,
-    plan::{Batching, GroupBy, Queue, Step, Verdict},
+    plan::{BadRecordSite, Batching, GroupBy, Queue, Step, Verdict},
     world::World,
 };
 use crate::{
@@ -180,6 +180,10 @@ fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64, i
         world.check_limit()?;
         world.dawdle(slow).await;
         world.may_panic(&items([delivery]));
+        if world.is_bad_at(BadRecordSite::Lookup, &items([delivery])) {
+            world.oracle().blame(&items([delivery]));
+            anyhow::bail!("the lookup has no such key");
+        }
         if !world.fails(odds) {
             return Ok(delivery.payload().clone());
         }

@@ -21,7 +21,7 @@ use super::{
     item::{Item, shards},
     obstruction::Obstructed,
     oracle::{Oracle, Place},
-    plan::{Plan, Setting, Weather},
+    plan::{BadRecordSite, Plan, Setting, Weather},
     table::Table,
 };
 use crate::{
@@ -67,6 +67,8 @@ pub(super) struct World {
     pub(super) complete: Mutex<BTreeSet<usize>>,
     /// The sink is down until this time.
     pub(super) down_until: AtomicU64,
+    /// No pipeline answers `unavailable`.
+    pub(super) is_outage_undeclared: AtomicBool,
     pub(super) obstructed: Mutex<Obstructed>,
     /// The program was given `chunks_timeout` in place of `chunks`.
     pub(super) is_repaired: AtomicBool,
@@ -93,6 +95,7 @@ impl World {
             names: Mutex::default(),
             complete: Mutex::default(),
             down_until: AtomicU64::new(0),
+            is_outage_undeclared: AtomicBool::new(false),
             obstructed: Mutex::default(),
             is_repaired: AtomicBool::new(false),
             reads_history: AtomicBool::new(false),
@@ -243,10 +246,18 @@ impl World {
         }
     }
 
+    /// Whether the function at this site fails a call with these items, because one of them is bad.
+    pub(super) fn is_bad_at(&self, site: BadRecordSite, items: &[Item]) -> bool {
+        self.plan.bad_record_site() == Some(site) && self.oracle().has_bad(items)
+    }
+
     /// Writes to a sink that tolerates repeats.
     pub(super) async fn insert(self: &Arc<Self>, place: Place, items: Vec<Item>) -> Result<(), Failure> {
         let (shards, tried) = (shards(&items), items.clone());
         let insert = move |world: &Self| {
+            if place == Place::Sink && world.is_bad_at(BadRecordSite::Sink, &items) {
+                return Err(Failure::Bug);
+            }
             world.oracle().written(place, &items);
             Ok(())
         };
@@ -255,6 +266,6 @@ impl World {
 
     /// Whether a pipeline may answer a failure with `unavailable`.
     pub(super) fn declares(&self, failure: Failure) -> bool {
-        failure == Failure::Down && self.below(2) == 0
+        failure == Failure::Down && !self.is_outage_undeclared.load(Ordering::Relaxed) && self.below(2) == 0
     }
 }
