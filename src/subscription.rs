@@ -6,8 +6,8 @@
 //!    subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records from the [`merge`] of all
 //!    shards. [`tolerant`] reports the errors that the library handles, [`coop_yield`] makes a busy task yield, and
-//!    [`final_settle_wait`] ends a bounded read. [`prober`] repeats an acknowledged record to test the sink, and [`solo`]
-//!    keeps such a probe or a last attempt apart from other records.
+//!    [`final_settle_wait`] ends a bounded read. [`prober`] repeats an acknowledged record to test the sink, and
+//!    [`solo`] keeps such a probe or a last attempt apart from other records.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes a subscription when a future
 //!    completes, and [`signals`] when the process gets a shutdown signal. [`read_control`] is the handle through which
 //!    `batches` sets the read limit.

@@ -22,8 +22,8 @@
 //!
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 //!
-//! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record (B3).
-//! It is written only as the whole text, so versions that do not know it lose no other part.
+//! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record
+//! (B3). It is written only as the whole text, so versions that do not know it lose no other part.
 
 use std::fmt;
 
@@ -144,8 +144,8 @@ pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
 }
 
-/// Returns the newest acknowledged record that the checkpoint of `row` covers: the record in its `acked/1` mark, or else
-/// the checkpoint's own record.
+/// Returns the newest acknowledged record that the checkpoint of `row` covers: the record in its `acked/1` mark, or
+/// else the checkpoint's own record.
 pub(crate) fn newest_ack(row: &Lease) -> Option<ExtendedSequenceNumber> {
     let checkpoint @ Checkpoint::After(own) = row.checkpoint.as_ref()? else { return None };
     let marked = row.quiet.as_ref().and_then(|mark| {

@@ -431,8 +431,8 @@ impl SubscriptionContext {
 
     /// Warns that failing records block `shard`, and that no probe can be sent because of `cause` (B3).
     pub(crate) fn warn_of_missing_probe(&self, shard: &ShardId, cause: &str) {
-        let message = "no acknowledged record can test the sink: failing records block the shard, and are retried until \
-                    a record succeeds. If the sink is down, restore it. If the records are bad, reject them";
+        let message = "no acknowledged record can test the sink: failing records block the shard, and are retried \
+                    until a record succeeds. If the sink is down, restore it. If the records are bad, reject them";
         log_failure!(
             self.warnings.severity(WarningCause::for_message(message).with_reason(cause)),
             stream = %self.stream, consumer = %self.consumer, %shard, cause, "{message}"

@@ -244,8 +244,8 @@ impl Subscription {
                 self.on_yield(&event, filter);
                 return event;
             }
-            // The user's callback may have blocked past the lease's expiry, so read the clock again. Also start again if a
-            // redelivery has just turned out to need the pipeline to itself.
+            // The user's callback may have blocked past the lease's expiry, so read the clock again. Also start again
+            // if a redelivery has just turned out to need the pipeline to itself.
             if ran_user_callback || self.solo.is_active() && filter.allows_redeliveries {
                 continue;
             }

@@ -18,6 +18,7 @@ mod publishing;
 mod recreations;
 mod resharding;
 mod retention;
+mod review;
 mod schemas;
 mod service;
 mod services;

@@ -1,7 +1,7 @@
 //! Keeps the future of a probe apart from the other futures of its key (B3).
 //!
-//! A probe is older than the failing records that block its key, so it bypasses the key's queue. But a newer record that
-//! ran at the same time could be overwritten by it.
+//! A probe is older than the failing records that block its key, so it bypasses the key's queue. But a newer record
+//! that ran at the same time could be overwritten by it.
 
 use super::waiting::SlotWaiter;
 

@@ -575,8 +575,8 @@ impl<T> SubBatches<T> {
     }
 
     /// Feeds a call's outcomes to the poison search. Returns whether they show that the failed record is poison, which
-    /// counts only with `in_order` or `resume_from`. A call in which items were only refused is ignored. The evidence is that a batch
-    /// failed, an earlier half of it succeeded, and this call then failed, so the sink is not down.
+    /// counts only with `in_order` or `resume_from`. A call in which items were only refused is ignored. The evidence
+    /// is that a batch failed, an earlier half of it succeeded, and this call then failed, so the sink is not down.
     fn detect_poison(&mut self, item_outcomes: &[BatchItemOutcome]) -> bool {
         let has_succeeded = item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done);
         if !has_succeeded && !item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(..))) {

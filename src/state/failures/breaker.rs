@@ -548,7 +548,8 @@ mod tests {
     // B3
     #[test]
     fn a_last_attempt_needs_a_success_since_the_previous_attempt() {
-        // An attempt fails (f), a last attempt counts (L) or is exempt (l), a call starts (c), or that call succeeds (s).
+        // An attempt fails (f), a last attempt counts (L) or is exempt (l), a call starts (c), or that call succeeds
+        // (s).
         for events in ["fcsL", "fcsfl", "fcsflcsL", "cfsl", "fcfsl", "fclllsL", "lcsL"] {
             let (mut breaker, mut history, now) = (Breaker::new(MAX_BACKOFF, 1), None, Instant::now());
             let mut start_tick = breaker.clock();

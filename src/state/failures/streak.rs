@@ -43,7 +43,8 @@ pub(super) struct FunctionFailureStreak {
     groups: BTreeSet<u32>,
     /// Whether some of `records` failed together, in an `AckSet`.
     has_failed_set: bool,
-    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`], or a probe panicked.
+    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`], or a probe
+    /// panicked.
     panics: u64,
     broken_at: Option<Instant>,
     /// The time of the last failure. `reason` and `last_symptom` describe the same failure.
@@ -153,8 +154,8 @@ impl FunctionFailureStreak {
         self.records >= MIN_OUTAGE_RECORDS
     }
 
-    /// Returns whether the process is considered broken: [`MIN_OUTAGE_RECORDS`] records or a probe have panicked, and no call has
-    /// succeeded for `PANIC_GRACE_PERIOD` since.
+    /// Returns whether the process is considered broken: [`MIN_OUTAGE_RECORDS`] records or a probe have panicked, and
+    /// no call has succeeded for `PANIC_GRACE_PERIOD` since.
     ///
     /// That period gives the calls that were running at the tenth panic, and a few probes, time to succeed.
     pub(super) fn panics_for_every_record(&self, now: Instant) -> bool {

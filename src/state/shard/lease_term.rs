@@ -778,8 +778,8 @@ impl Drop for LeaseTerm {
     }
 }
 
-/// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without the
-/// mark, the next owner would take that record for its probe (B3).
+/// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without
+/// the mark, the next owner would take that record for its probe (B3).
 fn newest_ack_mark(store_op: &StoreOp, tracker: &Tracker, settings: &Settings) -> Option<QuietMark> {
     let StoreOp::Save(checkpoint @ Checkpoint::After(_), end_offset) = store_op else { return None };
     let is_needed = tracker.acked_count() < *end_offset && settings.retries.has_attempt_limit();

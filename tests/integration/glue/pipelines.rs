@@ -113,7 +113,7 @@ async fn play(step: Step, trouble: Trouble, version: fn(u32) -> u32) -> Outcome 
         let payload = GlueRecord::new(id(version(number)), number.to_string()).encode();
         testing::delivery(payload).partition_key((number % 12).to_string())
     });
-    let stream = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead");
+    let stream = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead").patience(2 * OUTAGE);
     let (records, verdicts) = testing::subscription(records).stream(stream.remember_acks()).await;
     let stats = records.stats_handle();
     let stored = Arc::default();
@@ -162,8 +162,12 @@ async fn no_record_is_given_up_in_the_wrong_region() {
 #[tokio::test(start_paused = true)]
 async fn a_stray_unknown_id_spends_its_attempts_and_becomes_a_dead_letter() {
     for step in STEPS {
-        let Outcome { stored, verdicts, .. } =
+        let Outcome { mut stored, verdicts, .. } =
             play(step, Trouble::None, |number| if number == 700 { UNKNOWN } else { 1 }).await;
+        // The last record is repeated as a probe, which `map_retrying` does not pass on (B3).
+        if step != Step::MapRetrying {
+            assert_eq!(stored.pop(), Some(RECORDS - 1), "{step:?}");
+        }
         assert!(stored.into_iter().eq((0..RECORDS).filter(|number| *number != 700)), "{step:?}");
         let letters = verdicts.dead_letters();
         assert_eq!((letters.len(), letters[0].attempts()), (1, 5), "{step:?}");

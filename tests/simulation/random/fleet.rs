@@ -1,8 +1,8 @@
 //! A fleet on one stream and one lease table: one to eight processes, each with a separate clock. They come and go,
 //! pause for longer than a lease lives, die, and lose responses, while the stream splits and merges. [`Oracle`] checks
 //! the invariants. In the end, when everything is read and the fleet is at rest, a newcomer gets its share. Then the
-//! lease table is away for everybody, one instance cannot reach Kinesis, or the sink is down and refuses bad records. The
-//! stream may then be read once more, or after a pause beyond its retention. A seed replays exactly.
+//! lease table is away for everybody, one instance cannot reach Kinesis, or the sink is down and refuses bad records.
+//! The stream may then be read once more, or after a pause beyond its retention. A seed replays exactly.
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..10000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run.

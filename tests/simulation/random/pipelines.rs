@@ -11,8 +11,8 @@
 //! 5. If a record keeps failing or holds up an exactly-once sink, then within 30 s health is not ok, and the log names
 //!    the shard and the reason ([`obstruction`]).
 //! 6. No record is given up that no function has failed. That includes one which was postponed, or has failed only in
-//!    an outage, however long. Bad records at the end of a shard are given up ([`ordeal`]). A panic ends a pipeline only
-//!    as A15 says.
+//!    an outage, however long. Bad records at the end of a shard are given up ([`ordeal`]). A panic ends a pipeline
+//!    only as A15 says.
 //! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
 //! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
 //! 9. `process_chunks` runs one call at a time, and only for rows whose lease it holds. No position of a chunk passes

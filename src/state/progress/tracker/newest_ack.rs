@@ -19,7 +19,8 @@ pub(crate) struct AckedRecord {
     pub(crate) part: Option<u64>,
 }
 
-/// The frontier, and the number of its record once the tracker holds that number nowhere else. So an ack copies nothing.
+/// The frontier, and the number of its record once the tracker holds that number nowhere else. So an ack copies
+/// nothing.
 #[derive(Debug, Default)]
 pub(super) struct NewestAck {
     pub(super) frontier: AckFrontier,
