@@ -132,12 +132,15 @@ impl DeliveredRecord {
     fn evidence_source(&self, function: UserFunction, nack: Nack, location: RetryLocation) -> EvidenceSource {
         let (shard, context) = (&self.handle.state, &self.handle.state.context);
         let position_sink = &context.settings.position_sink;
+        let last_stage = match position_sink {
+            PositionSink::BuiltIn(_) => ResequenceStage::SINK,
+            PositionSink::None | PositionSink::User => context.pipeline.reached_stage(),
+        };
+        // A step that ends the pipeline moves the records that it holds back to an earlier stage.
+        let is_held = matches!(location, RetryLocation::HoldingAdapter | RetryLocation::HoldingAdapterInOrder);
         let site = FailureSite {
-            stage: self.stage,
-            last_stage: match position_sink {
-                PositionSink::BuiltIn(_) => ResequenceStage::SINK,
-                PositionSink::None | PositionSink::User => context.pipeline.reached_stage(),
-            },
+            stage: if is_held { last_stage } else { self.stage },
+            last_stage,
             is_retried_in_step: location == RetryLocation::CallingStep,
             is_manual: self.owning_call.is_some() || matches!(function, UserFunction::ManuallySettlingCode(_)),
             is_panic: nack == Nack::Panicked && location == RetryLocation::Subscription,
@@ -147,7 +150,7 @@ impl DeliveredRecord {
             EvidenceSource::NewRecord
         } else if site.allows_probe(*position_sink != PositionSink::None, context.pipeline.has_sets.load(Relaxed)) {
             let needs_drain = !is_ordered && location == RetryLocation::Subscription;
-            EvidenceSource::Probe(shard.id.clone(), ProbeTarget { function, stage: self.stage, needs_drain })
+            EvidenceSource::Probe(shard.id.clone(), ProbeTarget { function, stage: site.stage, needs_drain })
         } else {
             EvidenceSource::Nowhere
         }
@@ -181,7 +184,7 @@ impl DeliveredRecord {
         let blocked_job = if settings.stop_at.is_some() { wait.blocked_for } else { Duration::ZERO };
         // During an outage, a full step may leave the subscription unpolled although its input has not ended.
         let lasted = if is_outage { blocked_job } else { blocked_job.max(wait.unpolled_for) };
-        if lasted >= settings.patience.max(REPEAT_PROBE_INTERVAL) {
+        if lasted >= settings.patience.max(REPEAT_PROBE_INTERVAL) && !wait.is_first_probe_out {
             context.fail_for_lack_of_evidence(&shard.id, lasted, wait.failures, reason);
         }
         Some(delay)

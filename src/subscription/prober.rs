@@ -46,8 +46,8 @@ pub(super) struct ReadyProbe {
 impl ReadyProbe {
     /// Returns the delivery, unless the function has succeeded or the shard has changed since the record was chosen.
     pub(super) fn into_delivery(self, now: Instant) -> Option<Delivery> {
-        let is_needed = self.shard.context.breaker.needs_probe(self.probe.target.function);
-        (is_needed && self.shard.probe_lease(now) == Some(self.lease))
+        let is_current = self.shard.probe_lease(now) == Some(self.lease);
+        (is_current && self.shard.context.breaker.admit_probe(self.probe.target.function))
             .then(|| Delivery::from_probe(self.shard, self.lease, self.record, self.probe))
     }
 }

@@ -157,8 +157,8 @@ impl BatchFailures {
     }
 
     /// Reports that all records failed, and that a smaller batch would not help. All records are nacked with this
-    /// reason and use an attempt, as with [`Batch::nack_because`](crate::Batch::nack_because). For an outage, see
-    /// [`unavailable`](Self::unavailable).
+    /// reason and use an attempt, as with [`Batch::nack_because`](crate::Batch::nack_because). Only a batch with
+    /// a record's last attempt is still halved. For an outage, see [`unavailable`](Self::unavailable).
     pub fn all(reason: impl Display) -> Self {
         Self { all: Some(BatchItemOutcome::failed(Nack::Retry(None), reason)), ..Self::none() }
     }
@@ -229,16 +229,23 @@ impl BatchFailures {
 pub(super) struct SubBatchInfo {
     pub(super) len: usize,
     pub(super) halves_if_unavailable: bool,
+    /// Whether some record is given up if the call fails.
+    pub(super) has_last_retry: bool,
 }
 
 /// Decides whether to settle, halve or repeat a call, given the handler's result (A8). `can_split_at` returns whether
 /// the second half may start at an index. A failed call that cannot be split is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
-    SubBatchInfo { len, halves_if_unavailable }: SubBatchInfo,
+    SubBatchInfo { len, halves_if_unavailable, has_last_retry }: SubBatchInfo,
     result: Result<HandlerResponse, impl Display>,
     can_split_at: impl Fn(usize) -> bool,
 ) -> BatchAction {
     let (class, reason) = match result {
+        // A last attempt must not fail because of another record.
+        Ok(HandlerResponse::Settle(
+            BatchFailures { all: Some(BatchItemOutcome::Failed(nack @ Nack::Retry(None), reason)), .. },
+            _,
+        )) if has_last_retry => (FailureClass::Nack(nack), reason),
         Ok(HandlerResponse::Settle(failures, _)) => return BatchAction::Settle(failures.into_outcomes(len)),
         Ok(HandlerResponse::RetryNow) => return BatchAction::RetryNow,
         Ok(HandlerResponse::Failed(class, reason)) => (class, reason),

@@ -415,6 +415,7 @@ impl<T> SubBatches<T> {
         let info = SubBatchInfo {
             len: deliveries.len(),
             halves_if_unavailable: result.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
+            has_last_retry: deliveries.iter().any(Delivery::is_last_retry),
         };
         let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
         let action = decide_batch_action(info, result, can_split_at);

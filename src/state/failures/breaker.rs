@@ -276,9 +276,10 @@ impl Breaker {
         self.functions.iter_mut().find_map(|health| health.wait.as_mut()?.on_poll())
     }
 
-    /// Returns whether a requested probe is still needed, because `function` has not succeeded since.
-    pub(super) fn needs_probe(&self, function: UserFunction) -> bool {
-        self.functions.iter().any(|health| health.function == function && health.wait.is_some())
+    /// Records that a requested probe is being delivered. Returns `false` if it is not needed any more, because
+    /// `function` has succeeded since.
+    pub(super) fn admit_probe(&mut self, function: UserFunction) -> bool {
+        self.health_mut(function).and_then(|health| health.wait.as_mut()).map(EvidenceWait::on_probe_sent).is_some()
     }
 
     /// Records that a requested probe is over. `exists` is `false` if there was no record to send.

@@ -47,6 +47,8 @@ pub(crate) struct WaitStatus {
     pub(crate) unpolled_for: Duration,
     /// Whether there is no record to probe with.
     pub(crate) lacks_probe: bool,
+    /// Whether the first probe has no outcome yet, as when calls are slow.
+    pub(crate) is_first_probe_out: bool,
     /// The number of attempts that have failed during the wait.
     pub(crate) failures: u32,
 }
@@ -59,6 +61,7 @@ pub(super) struct EvidenceWait {
     request: Option<(ShardId, ProbeTarget)>,
     /// When the last probe ended without evidence.
     probe_failed_at: Option<Instant>,
+    has_sent_probe: bool,
     failed_probes: usize,
     lacks_probe: bool,
     failures: u32,
@@ -79,6 +82,7 @@ impl EvidenceWait {
             blocked_for: now - blocked_since.unwrap_or(now),
             unpolled_for: now - *self.unpolled_since.get_or_insert(now),
             lacks_probe: self.lacks_probe,
+            is_first_probe_out: self.has_sent_probe && self.failed_probes == 0,
             failures: self.failures,
         }
     }
@@ -87,6 +91,10 @@ impl EvidenceWait {
     pub(super) fn on_poll(&mut self) -> Option<ProbeRequest> {
         self.unpolled_since = None;
         self.request.take().map(|(shard, target)| ProbeRequest { shard, target, failures: self.failed_probes })
+    }
+
+    pub(super) fn on_probe_sent(&mut self) {
+        self.has_sent_probe = true;
     }
 
     /// Records that a requested probe has brought no evidence. `exists` is `false` if there was no record to send.

@@ -28,6 +28,8 @@ impl Shard {
             let tracker = &inner.tracker;
             inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted)
                 || !self.accepts_new_records(tracker)
+                // The bound on waiting bytes may leave room only while a failing record has its attempt.
+                || tracker.has_undelivered() && tracker.open_in_flight_count() <= 1
                 || may_queue && tracker.open_count() > inner.watch.failed_records.open_count(tracker)
         })
     }

@@ -8,7 +8,7 @@ use super::{
     letters, put_with_keys, with_letters,
 };
 use crate::{
-    DeliveryStreamExt,
+    Delivery, DeliveryStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, millis, name, seconds},
         sinks::database::dead,
@@ -126,6 +126,19 @@ async fn a_job_ends_although_some_of_its_records_are_bad() {
         assert_eq!((table.len(), letters(&harness)), (101 - letters_due, letters_due), "{ending:?}");
         assert!(harness.millis() < 900_000, "{ending:?}");
     }
+}
+
+// B3, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_for_a_probe_that_takes_longer_than_its_patience() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 2);
+    let write = async |record: &Delivery| {
+        sleep(seconds(if name(record) == "a0" { 300 * u64::from(record.attempt() - 1) } else { 0 })).await;
+        if name(record) == "a1" { Err("bad") } else { Ok(()) }
+    };
+    harness.instance("me").subscribe(with_letters().stop_at_tip()).await.handle(8, write).await.unwrap();
+    assert_eq!(letters(&harness), 1);
 }
 
 // B3, L10

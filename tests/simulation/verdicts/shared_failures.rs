@@ -1,13 +1,15 @@
 //! Good records and parts that fail together with a bad one.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use futures::future::join;
 use tokio::time::sleep;
 
-use super::{BatchLoop, ChunkLoop, Table, index, letters, put_with_keys, with_letters};
+use super::{
+    BatchLoop, ChunkLoop, Process, ProcessChunks, ProcessInOrder, Table, index, letters, put_with_keys, with_letters,
+};
 use crate::{
-    Delivery, DeliveryStreamExt, HandlerError, KinesisError,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::model::harness::{Harness, millis, seconds},
     util::mutex::lock,
 };
@@ -33,6 +35,44 @@ async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
         join(ending.serve(&harness, with_letters().max_attempts(attempts), &table, 300), produce).await.0.unwrap();
         let bad = records.div_ceil(60);
         assert_eq!((table.len(), letters(&harness)), (records + 20 - bad, bad), "{ending:?}, {scene:?}");
+    }
+}
+
+// A7, A8
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_fails_whole_batches_gives_up_only_the_bad_row() {
+    for ending in [Process, ProcessInOrder, ProcessChunks] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a6"));
+        harness.kinesis.put("a", 8);
+        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let write = async |batch: Arc<Batch>| {
+            Ok::<_, &str>(table.write(&*batch).await.map_or_else(BatchFailures::all, BatchFailures::from))
+        };
+        match ending {
+            Process => records.batches(4).unwrap().process(1, write).await,
+            ProcessInOrder => records.batches(4).unwrap().process(1, write).in_order().await,
+            _ => records.try_chunks_timeout(4, millis(50)).process_chunks(write).await,
+        }
+        .unwrap();
+        assert_eq!((table.len(), letters(&harness)), (7, 1), "{ending:?}");
+    }
+}
+
+// A9, A12, B3
+#[tokio::test(start_paused = true)]
+async fn a_probe_reaches_the_parts_behind_a_resequencer() {
+    for ending in [Process, ProcessChunks] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a2"));
+        harness.kinesis.put("a", 3);
+        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let parts = records.resequence().split_each(|_| Ok::<_, &str>(0..2));
+        let write = async |batch: Arc<Batch<i32>>| table.write(&*batch).await;
+        match ending {
+            Process => parts.batches(4).unwrap().process(1, write).await,
+            _ => parts.try_chunks_timeout(5, seconds(8)).process_chunks(write).await,
+        }
+        .unwrap();
+        assert_eq!((table.len(), letters(&harness)), (2, 1), "{ending:?}");
     }
 }
 

@@ -483,10 +483,11 @@ impl Plan {
     pub(super) fn bad_record_site(&self) -> Option<BadRecordSite> {
         let is_manual = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::EachChunk { .. });
         let has_step = matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::ProcessChunks(_));
-        // A chunk that cannot fill holds a probe too. No probe reaches the program's own code beside an `AckSet`.
-        if self.has_chunks() {
+        // A chunk that cannot fill holds a probe too. Once a second sink has taken the newest record, no older one may
+        // be repeated.
+        if self.has_chunks() || self.any(|step| matches!(step, Step::Tee(_) | Step::TeeToSet(_))) {
             None
-        } else if has_step || is_manual && !self.any(|step| matches!(step, Step::TeeToSet(_))) {
+        } else if has_step || is_manual {
             Some(BadRecordSite::Sink)
         } else {
             self.any(|step| matches!(step, Step::Retrying { .. })).then_some(BadRecordSite::Lookup)

@@ -209,6 +209,10 @@ pub(super) fn take_slot<'a>(world: &World, slots: &'a Semaphore) -> Option<Semap
 fn resequence(world: Arc<World>, flow: Flow) -> Flow {
     let mut passed = BTreeMap::<_, BTreeSet<_>>::new();
     let check = move |delivery: &Delivery<Payload>| {
+        // A probe may have first passed under an earlier lease.
+        if delivery.is_probe() {
+            return;
+        }
         let (record, passed) = (delivery.payload().item.record, passed.entry(generation(delivery)).or_default());
         if passed.insert(record) && passed.last() != Some(&record) && delivery.lease().is_held() {
             world.oracle().violate(format!("disorder: {record:?} passes `resequence` after {:?}", passed.last()));
