@@ -173,7 +173,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     }
 
     /// Retries a delivery that has kept its key queue busy. The future starts immediately if the delivery's shard may
-    /// take a slot and no other shard is waiting. Otherwise the delivery queues for a slot.
+    /// take a slot and nothing else waits for one. Otherwise it queues, so that slow retries starve no other delivery.
     pub(super) fn retry(
         &mut self,
         delivery: Delivery<T>,
@@ -183,7 +183,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     ) {
         let shard = self.slots.register_shard(delivery.handle());
         let start = StartKind::Retry(Box::new(retry_state), queue);
-        if self.slots.can_acquire(shard) && !self.slots.has_other_waiters(shard) {
+        if self.slots.can_acquire(shard) && self.slots.waiting() == 0 {
             self.start(shard, delivery, start, f);
         } else {
             self.wait_for_slot(shard, SlotWaiter::new(delivery, start));

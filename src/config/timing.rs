@@ -70,10 +70,9 @@ pub(crate) const MAX_PROBE_RECORDS: usize = 64;
 /// acknowledged record is delivered again as a probe. This is also the least `patience` of a job that waits for one.
 pub(crate) const REPEAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a delivery that has to be alone waits for the records in flight while none of them gets an outcome.
-pub(crate) const SOLO_DRAIN_LIMIT: Duration = Duration::from_secs(10);
-/// How long the other records wait for the outcome of a delivery that has to be alone.
-pub(crate) const SOLO_OUTCOME_LIMIT: Duration = Duration::from_secs(30);
+/// How long a delivery that has to be alone waits for the records in flight while none of them gets an outcome, and how
+/// long the other records then wait for its own outcome. This outlasts a write that fails at a timeout of 30 s.
+pub(crate) const SOLO_WAIT_LIMIT: Duration = Duration::from_secs(45);
 
 // An overloaded sink (B13)
 

@@ -99,7 +99,8 @@ impl DeliveredRecord {
         }
         match history.filter(|_| has_attempt_limit && self.handle.is_running()) {
             Some(history) => {
-                self.await_evidence(history, self.evidence_source(function, nack, location), reason, delay)
+                let source = self.evidence_source(function, nack, location);
+                self.await_evidence(history, source, location, reason, delay)
             }
             None => Some(delay),
         }
@@ -128,6 +129,14 @@ impl DeliveredRecord {
         (exemption, self.history)
     }
 
+    /// Returns whether a step of the library makes later records wait for this one.
+    fn holds_up_later_records(&self, location: RetryLocation) -> bool {
+        self.settlement.is_some()
+            || self.handle.settings().position_sink != PositionSink::None
+            || location == RetryLocation::HoldingAdapterInOrder
+            || self.stage < self.handle.state.context.last_stage()
+    }
+
     /// Returns where the evidence for this record's failure in `function` can come from.
     fn evidence_source(&self, function: UserFunction, nack: Nack, location: RetryLocation) -> EvidenceSource {
         let (shard, context) = (&self.handle.state, &self.handle.state.context);
@@ -145,11 +154,10 @@ impl DeliveredRecord {
             is_manual: self.owning_call.is_some() || matches!(function, UserFunction::ManuallySettlingCode(_)),
             is_panic: nack == Nack::Panicked && location == RetryLocation::Subscription,
         };
-        let is_ordered = self.settlement.is_some() || location == RetryLocation::HoldingAdapterInOrder;
-        if !shard.is_blocked_by_failures(is_ordered || site.is_manual || self.stage < context.last_stage()) {
+        if !shard.is_blocked_by_failures(self.holds_up_later_records(location) || site.is_manual) {
             EvidenceSource::NewRecord
         } else if site.allows_probe(*position_sink != PositionSink::None, context.pipeline.has_sets.load(Relaxed)) {
-            let needs_drain = !is_ordered && location == RetryLocation::Subscription;
+            let needs_drain = self.settlement.is_none() && location == RetryLocation::Subscription;
             EvidenceSource::Probe(shard.id.clone(), ProbeTarget { function, stage: site.stage, needs_drain })
         } else {
             EvidenceSource::Nowhere
@@ -162,6 +170,7 @@ impl DeliveredRecord {
         &self,
         history: FailureHistory,
         source: EvidenceSource,
+        location: RetryLocation,
         reason: &NackReason,
         delay: Duration,
     ) -> Option<Duration> {
@@ -181,10 +190,14 @@ impl DeliveredRecord {
         if settings.is_scripted && wait.lacks_probe && !is_outage && has_test_waited {
             return None;
         }
-        let blocked_job = if settings.stop_at.is_some() { wait.blocked_for } else { Duration::ZERO };
-        // During an outage, a full step may leave the subscription unpolled although its input has not ended.
-        let lasted = if is_outage { blocked_job } else { blocked_job.max(wait.unpolled_for) };
-        if lasted >= settings.patience.max(REPEAT_PROBE_INTERVAL) && !wait.is_first_probe_out {
+        // A job first waits for a probe and for slow first attempts, which may succeed.
+        let awaits_calls = !is_outage && !self.holds_up_later_records(location) && shard.has_untried_records();
+        let is_job = settings.stop_at.is_some();
+        let is_stuck = is_job && (wait.has_probe_failed || wait.lacks_probe) && !awaits_calls;
+        let blocked_for = if is_stuck { wait.blocked_for } else { Duration::ZERO };
+        // During an outage, a full step may leave a service's subscription unpolled although its input has not ended.
+        let lasted = if is_outage && !is_job { blocked_for } else { blocked_for.max(wait.unpolled_for) };
+        if lasted >= settings.patience.max(REPEAT_PROBE_INTERVAL) {
             context.fail_for_lack_of_evidence(&shard.id, lasted, wait.failures, reason);
         }
         Some(delay)

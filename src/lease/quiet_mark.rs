@@ -23,7 +23,8 @@
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 //!
 //! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record
-//! (B3). It is written only as the whole text, so versions that do not know it lose no other part.
+//! (B3). After a `quiet/1`, it omits the checkpoint for lack of room. Version 0.1.10 does not support it, so it joins
+//! no other part, whose loss could cost more than a longer read.
 
 use std::fmt;
 
@@ -109,9 +110,21 @@ impl QuietMark {
         Self(if text.is_empty() { NO_MARKS.into() } else { text.into() })
     }
 
-    /// Returns the mark which says that `number` is the newest acknowledged record that `checkpoint` covers.
-    pub(crate) fn acked(number: &ExtendedSequenceNumber, checkpoint: &Checkpoint) -> Self {
-        Self(format!("{ACKED} {number} {checkpoint}").into())
+    /// Returns a mark which says that `number` is the newest acknowledged record that `checkpoint` covers, and keeps
+    /// the `other` marks. Returns `None` if they do not go together.
+    pub(crate) fn acked(
+        number: &ExtendedSequenceNumber,
+        checkpoint: &Checkpoint,
+        other: Option<&Self>,
+    ) -> Option<Self> {
+        let text = match other.map(Self::as_str) {
+            None | Some(NO_MARKS) => format!("{ACKED} {number} {checkpoint}"),
+            Some(other) if other.split(SEPARATOR).all(|part| part.starts_with(QUIET)) => {
+                format!("{other}{SEPARATOR}{ACKED} {number}")
+            }
+            Some(_) => return None,
+        };
+        (text.len() < TEXT_BYTES_LIMIT).then(|| Self(text.into()))
     }
 
     /// Returns the text to store, which is a single line of less than 256 bytes for Kinesis sequence numbers.
@@ -149,8 +162,10 @@ pub(crate) fn marks(row: &Lease) -> Marks {
 pub(crate) fn newest_ack(row: &Lease) -> Option<ExtendedSequenceNumber> {
     let checkpoint @ Checkpoint::After(own) = row.checkpoint.as_ref()? else { return None };
     let marked = row.quiet.as_ref().and_then(|mark| {
-        let (number, marked_checkpoint) = mark.0.strip_prefix(ACKED)?.strip_prefix(' ')?.split_once(' ')?;
-        Checkpoint::parse(&format!("after {number}")).filter(|_| marked_checkpoint == checkpoint.to_string())
+        let (before, part) = mark.0.split_once(&format!("{ACKED} "))?;
+        let (number, names_checkpoint) =
+            part.split_once(' ').unwrap_or((part, before.strip_suffix(SEPARATOR).unwrap_or("")));
+        Checkpoint::parse(&format!("after {number}")).filter(|_| names_checkpoint.ends_with(&checkpoint.to_string()))
     });
     Some(if let Some(Checkpoint::After(number)) = marked { number } else { own.clone() })
 }
@@ -195,6 +210,7 @@ fn parse(text: &str, row: &Lease) -> Option<Marks> {
             }
             (BEGAN, millis) => marks.started_at = Some(millis.parse().ok()?),
             (TENTATIVE, checkpoint) => marks.is_tentative = is_row_checkpoint(checkpoint),
+            (ACKED, _) => {}
             _ => return None,
         }
     }
@@ -217,13 +233,20 @@ mod tests {
     fn the_newest_ack_is_the_marked_record_or_else_that_of_the_checkpoint() {
         let table = [
             ("acked/1 47:2 after 49", "47:2"),
+            ("quiet/1 3 1767225600000 after 49; acked/1 47:2", "47:2"),
+            ("quiet/1 3 1767225600000 after 48; acked/1 47", "49"),
+            ("acked/1 47", "49"),
             ("acked/1 47 after 48", "49"),
             ("acked/2 47 after 49", "49"),
             ("acked/1 47:x after 49", "49"),
             ("quiet/1 3 1767225600000 after 49", "49"),
         ];
         let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 0));
-        assert_eq!(QuietMark::acked(&ExtendedSequenceNumber::new("47", 2), &checkpoint).as_str(), table[0].0);
+        let written =
+            |other: &str| QuietMark::acked(&ExtendedSequenceNumber::new("47", 2), &checkpoint, Some(&other.into()));
+        assert_eq!(written("none"), Some(table[0].0.into()));
+        assert_eq!(written("quiet/1 3 1767225600000 after 49"), Some(table[1].0.into()));
+        assert_eq!(written("quiet/1 3 1767225600000 after 49; began/1 0"), None);
         for (text, newest) in table {
             let row = Lease::new(LeaseKey::new("c", "s", "a"), Seen::new(3, 9)).with_quiet(Some(text.into()));
             assert_eq!(newest_ack(&row), None);

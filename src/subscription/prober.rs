@@ -47,7 +47,7 @@ impl ReadyProbe {
     /// Returns the delivery, unless the function has succeeded or the shard has changed since the record was chosen.
     pub(super) fn into_delivery(self, now: Instant) -> Option<Delivery> {
         let is_current = self.shard.probe_lease(now) == Some(self.lease);
-        (is_current && self.shard.context.breaker.admit_probe(self.probe.target.function))
+        (is_current && self.shard.context.breaker.needs_probe(self.probe.target.function))
             .then(|| Delivery::from_probe(self.shard, self.lease, self.record, self.probe))
     }
 }
@@ -134,8 +134,9 @@ impl Prober {
     }
 }
 
-/// Chooses the record for a probe. The blocked shard's own record comes first. If that fails, the other shards take
-/// turns with it, because the record may have expired or may not reach the function.
+/// Chooses the record for a probe. The blocked shard's own record comes first. The other shards take turns
+/// with it only if it has expired or does not reach the function. If it fails there, the sink may be down for this
+/// shard.
 fn choose(context: &SubscriptionContext, shards: &Shards, request: &ProbeRequest, now: Instant) -> Option<Candidate> {
     let all = shards.all();
     let own_record = |shard: &Arc<Shard>| {
@@ -145,7 +146,7 @@ fn choose(context: &SubscriptionContext, shards: &Shards, request: &ProbeRequest
     let mut candidates: Vec<_> = all.iter().filter_map(own_record).collect();
     candidates.sort_by_key(|candidate| candidate.origin != request.shard);
     if !candidates.is_empty() {
-        return Some(candidates.swap_remove(request.failures % candidates.len()));
+        return Some(candidates.swap_remove(request.misses % candidates.len()));
     }
     let shard = shards.get(&request.shard)?;
     let lease = shard.probe_lease(now)?;

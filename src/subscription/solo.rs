@@ -14,7 +14,7 @@ use std::{
 use tokio::time::Instant;
 
 use crate::{
-    config::timing::{SOLO_DRAIN_LIMIT, SOLO_OUTCOME_LIMIT},
+    config::timing::SOLO_WAIT_LIMIT,
     delivery::{probe::Probe, step::next_recheck},
     state::{
         progress::tracker::RecordId,
@@ -56,6 +56,8 @@ enum SoloState {
         since: Instant,
     },
     AwaitingOutcome(Delivered, Instant),
+    /// New records have their turn until this time, so that a run of slow last attempts does not starve them.
+    Resting(Instant),
 }
 
 /// What the subscription does next.
@@ -63,6 +65,8 @@ pub(super) enum SoloStep {
     DeliverAsUsual,
     /// Deliver nothing, flush the open chunks, and ask again at this time.
     HoldUntil(Instant),
+    /// Deliver only new records, and ask again at this time.
+    DeliverNewUntil(Instant),
     Deliver(SoloRecord),
 }
 
@@ -95,12 +99,11 @@ impl Solo {
 
     pub(super) fn next_step(&mut self, shards: &Shards, now: Instant) -> SoloStep {
         match mem::take(&mut self.state) {
-            SoloState::Idle => SoloStep::DeliverAsUsual,
             SoloState::Draining { record, in_flight: before, since } => {
                 let in_flight = shards.all().iter().map(|shard| shard.open_in_flight_count()).sum();
                 let since = if in_flight == before { since } else { now };
                 let needs_drain = !matches!(&*record, SoloRecord::Probe(ready) if !ready.probe.target.needs_drain);
-                if needs_drain && in_flight > self.stuck && now - since < SOLO_DRAIN_LIMIT {
+                if needs_drain && in_flight > self.stuck && now - since < SOLO_WAIT_LIMIT {
                     self.state = SoloState::Draining { record, in_flight, since };
                     return SoloStep::HoldUntil(next_recheck(since, now));
                 }
@@ -115,13 +118,22 @@ impl Solo {
                 SoloStep::Deliver(*record)
             }
             SoloState::AwaitingOutcome(delivered, since) => {
-                if delivered.is_in_flight() && now - since < SOLO_OUTCOME_LIMIT {
+                if delivered.is_in_flight() && now - since < SOLO_WAIT_LIMIT {
                     self.state = SoloState::AwaitingOutcome(delivered, since);
                     return SoloStep::HoldUntil(next_recheck(since, now));
                 }
+                let is_last_attempt = matches!(delivered, Delivered::LastAttempt(..));
                 self.overdue = Some(delivered).filter(Delivered::is_in_flight);
-                SoloStep::DeliverAsUsual
+                if is_last_attempt && self.overdue.is_none() {
+                    self.state = SoloState::Resting(now + (now - since));
+                }
+                self.next_step(shards, now)
             }
+            SoloState::Resting(until) if now < until => {
+                self.state = SoloState::Resting(until);
+                SoloStep::DeliverNewUntil(until)
+            }
+            SoloState::Idle | SoloState::Resting(_) => SoloStep::DeliverAsUsual,
         }
     }
 }

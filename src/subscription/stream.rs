@@ -210,11 +210,7 @@ impl Subscription {
         // Ignore a hold-back request while closing: only an error and the end remain to be yielded, and a full step
         // needs both.
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
-            // A full step has calls that bring evidence, and it has not stopped polling.
-            if self.context.breaker.awaits_success() {
-                self.context.breaker.take_probe_request();
-            }
-            return Poll::Pending;
+            return self.poll_held_back(cx);
         }
         loop {
             let reading = self.read_clock();
@@ -227,12 +223,11 @@ impl Subscription {
                 None | Some(SoloStep::DeliverAsUsual) if self.poll_prober(now, cx) => continue,
                 None | Some(SoloStep::DeliverAsUsual) => self.context.breaker.delivery_filter(now),
                 Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
-                Some(SoloStep::Deliver(record)) => {
-                    let Some(item) = self.deliver_alone(record, now) else { continue };
-                    let item = Poll::Ready(Some(item));
-                    self.on_yield(&item, DeliveryFilter::ALL);
-                    return item;
-                }
+                Some(SoloStep::DeliverNewUntil(at)) => self.context.breaker.delivery_filter(now).only_new_until(at),
+                Some(SoloStep::Deliver(record)) => match self.deliver_alone(record, now) {
+                    Poll::Pending => continue,
+                    item => return item,
+                },
             };
             let mut ran_user_callback = false;
             let mut hides = |error: &KinesisError| {
@@ -282,14 +277,34 @@ impl Subscription {
         true
     }
 
-    /// Turns a record whose turn has come into an item, unless it is not wanted any more.
+    /// Yields nothing to a full step, except for a probe, since the retries of failing records may keep it full
+    /// forever.
+    fn poll_held_back(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+        if !self.context.breaker.awaits_success() {
+            return Poll::Pending;
+        }
+        let now = Instant::now();
+        loop {
+            match self.solo.next_step(&self.shards, now) {
+                SoloStep::DeliverAsUsual if self.poll_prober(now, cx) => {}
+                SoloStep::Deliver(record) => return self.deliver_alone(record, now),
+                _ => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Yields a record whose turn has come. Returns `Pending` if it is not wanted any more.
     #[cold]
-    fn deliver_alone(&mut self, record: SoloRecord, now: Instant) -> Option<Item> {
-        match record {
+    fn deliver_alone(&mut self, record: SoloRecord, now: Instant) -> Poll<Option<Item>> {
+        let item = match record {
             _ if !self.context.lifecycle.is_running() => None,
             SoloRecord::Probe(probe) => probe.into_delivery(now).map(Ok),
             SoloRecord::LastAttempt(_, nacked) => self.redeliver(Redelivery::Retry(nacked), now),
-        }
+        };
+        let Some(item) = item else { return Poll::Pending };
+        let item = Poll::Ready(Some(item));
+        self.on_yield(&item, DeliveryFilter::ALL);
+        item
     }
 
     /// Returns whether the next attempt of a record is its last, and could fail only because the user's code nacks a

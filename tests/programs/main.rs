@@ -18,7 +18,6 @@ mod publishing;
 mod recreations;
 mod resharding;
 mod retention;
-mod review;
 mod schemas;
 mod service;
 mod services;

@@ -65,6 +65,8 @@ struct Table {
     start: Instant,
     is_down: Box<dyn Fn(Duration) -> bool + Send + Sync>,
     is_bad: Box<dyn Fn(&str) -> bool + Send + Sync>,
+    /// How much longer a write takes if it fails.
+    hang: Duration,
     /// The name, the key and the attempt of each row, in the order of the writes.
     rows: Mutex<Vec<(String, String, u32)>>,
 }
@@ -75,6 +77,7 @@ impl Table {
             start: Instant::now(),
             is_down: Box::new(|_| false),
             is_bad: Box::new(|_| false),
+            hang: Duration::ZERO,
             rows: Mutex::default(),
         }
     }
@@ -87,11 +90,18 @@ impl Table {
         Self { is_bad: Box::new(is_bad), ..self }
     }
 
+    fn failing_after(self, hang: Duration) -> Self {
+        Self { hang, ..self }
+    }
+
     async fn write<'a, T: 'a>(&self, records: impl IntoIterator<Item = &'a Delivery<T>>) -> Result<(), &'static str> {
         let row = |it: &Delivery<T>| (name(it).to_owned(), it.partition_key().unwrap().to_owned(), it.attempt());
         let rows: Vec<_> = records.into_iter().map(row).collect();
         sleep(millis(10)).await;
         if (self.is_down)(self.start.elapsed()) || rows.iter().any(|(name, ..)| (self.is_bad)(name)) {
+            if !self.hang.is_zero() {
+                sleep(self.hang).await;
+            }
             return Err("refused");
         }
         lock(&self.rows).extend(rows);

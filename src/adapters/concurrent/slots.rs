@@ -214,11 +214,6 @@ impl<I> Slots<I> {
         self.holders == 1 && self.has_completed_call && self.switched_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
     }
 
-    /// Returns whether another shard that is not suspended has an item waiting.
-    pub(super) fn has_other_waiters(&self, index: ShardIndex) -> bool {
-        self.turns.iter().any(|waiting| waiting != index)
-    }
-
     /// A cheap, conservative form of [`can_acquire`](Self::can_acquire) for the most recently registered shard. Returns
     /// `false` if the result would depend on other shards.
     #[inline]

@@ -276,10 +276,9 @@ impl Breaker {
         self.functions.iter_mut().find_map(|health| health.wait.as_mut()?.on_poll())
     }
 
-    /// Records that a requested probe is being delivered. Returns `false` if it is not needed any more, because
-    /// `function` has succeeded since.
-    pub(super) fn admit_probe(&mut self, function: UserFunction) -> bool {
-        self.health_mut(function).and_then(|health| health.wait.as_mut()).map(EvidenceWait::on_probe_sent).is_some()
+    /// Returns whether a requested probe is still needed, because `function` has not succeeded since.
+    pub(super) fn needs_probe(&self, function: UserFunction) -> bool {
+        self.functions.iter().any(|health| health.function == function && health.wait.is_some())
     }
 
     /// Records that a requested probe is over. `exists` is `false` if there was no record to send.
@@ -296,6 +295,9 @@ impl Breaker {
     /// A panic for such a record says as much as panics for ten new records, which order may keep from the function
     /// (A15).
     pub(super) fn on_probe_failure(&mut self, function: UserFunction, symptom: FailureSymptom, now: Instant) {
+        if let Some(wait) = self.health_mut(function).and_then(|health| health.wait.as_mut()) {
+            wait.on_probe_refused();
+        }
         if symptom == FailureSymptom::Unavailable {
             self.last_news_at = Some(now);
         } else if symptom == FailureSymptom::Panic

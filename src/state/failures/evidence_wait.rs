@@ -24,8 +24,8 @@ pub(crate) struct ProbeTarget {
 pub(crate) struct ProbeRequest {
     pub(crate) shard: ShardId,
     pub(crate) target: ProbeTarget,
-    /// How many earlier requests have brought no evidence.
-    pub(crate) failures: usize,
+    /// How many earlier requests have not got a probe to the function.
+    pub(crate) misses: usize,
 }
 
 /// Where the evidence for a waiting record can come from.
@@ -47,8 +47,8 @@ pub(crate) struct WaitStatus {
     pub(crate) unpolled_for: Duration,
     /// Whether there is no record to probe with.
     pub(crate) lacks_probe: bool,
-    /// Whether the first probe has no outcome yet, as when calls are slow.
-    pub(crate) is_first_probe_out: bool,
+    /// Whether a probe has ended without evidence.
+    pub(crate) has_probe_failed: bool,
     /// The number of attempts that have failed during the wait.
     pub(crate) failures: u32,
 }
@@ -61,8 +61,9 @@ pub(super) struct EvidenceWait {
     request: Option<(ShardId, ProbeTarget)>,
     /// When the last probe ended without evidence.
     probe_failed_at: Option<Instant>,
-    has_sent_probe: bool,
-    failed_probes: usize,
+    /// Whether the function has failed the current probe.
+    is_probe_refused: bool,
+    misses: usize,
     lacks_probe: bool,
     failures: u32,
 }
@@ -82,7 +83,7 @@ impl EvidenceWait {
             blocked_for: now - blocked_since.unwrap_or(now),
             unpolled_for: now - *self.unpolled_since.get_or_insert(now),
             lacks_probe: self.lacks_probe,
-            is_first_probe_out: self.has_sent_probe && self.failed_probes == 0,
+            has_probe_failed: self.probe_failed_at.is_some(),
             failures: self.failures,
         }
     }
@@ -90,17 +91,17 @@ impl EvidenceWait {
     /// Records that the subscription is being polled, and takes the request for a probe.
     pub(super) fn on_poll(&mut self) -> Option<ProbeRequest> {
         self.unpolled_since = None;
-        self.request.take().map(|(shard, target)| ProbeRequest { shard, target, failures: self.failed_probes })
+        self.request.take().map(|(shard, target)| ProbeRequest { shard, target, misses: self.misses })
     }
 
-    pub(super) fn on_probe_sent(&mut self) {
-        self.has_sent_probe = true;
+    pub(super) fn on_probe_refused(&mut self) {
+        self.is_probe_refused = true;
     }
 
     /// Records that a requested probe has brought no evidence. `exists` is `false` if there was no record to send.
     pub(super) fn on_probe_failed(&mut self, exists: bool, now: Instant) {
         (self.probe_failed_at, self.request, self.lacks_probe) = (Some(now), None, !exists);
-        self.failed_probes += 1;
+        self.misses += usize::from(!std::mem::take(&mut self.is_probe_refused));
     }
 }
 
@@ -118,7 +119,7 @@ mod tests {
     #[test]
     fn only_a_blocked_shard_gets_probes_and_a_failed_probe_is_repeated_after_a_pause() {
         let (mut wait, start) = (EvidenceWait::default(), Instant::now());
-        // The source, the second of the failure, the seconds of the blockage, and the failures of a requested probe.
+        // The source, the second of the failure, the seconds of the blockage, and the misses of a requested probe.
         let table = [
             (EvidenceSource::NewRecord, 0, 0, None),
             (probe(), 5, 0, Some(0)),
@@ -131,7 +132,7 @@ mod tests {
             let now = start + Duration::from_secs(second);
             let status = wait.on_failure(source, now);
             assert_eq!((status.blocked_for.as_secs(), status.unpolled_for), (blocked_for, Duration::ZERO), "{second}");
-            assert_eq!(wait.on_poll().map(|request| request.failures), request, "{second}");
+            assert_eq!(wait.on_poll().map(|request| request.misses), request, "{second}");
             if request.is_some() {
                 wait.on_probe_failed(true, now);
             }

@@ -33,6 +33,12 @@ impl DeliveryFilter {
     pub(crate) fn none_until(time: Instant) -> Self {
         Self { allows_new: false, allows_redeliveries: false, next_probe_at: Some(time) }
     }
+
+    /// Returns this filter without redeliveries, which has to be checked again by `time`.
+    pub(crate) fn only_new_until(self, time: Instant) -> Self {
+        let next_probe_at = Some(self.next_probe_at.map_or(time, |at| at.min(time)));
+        Self { allows_redeliveries: false, next_probe_at, ..self }
+    }
 }
 
 /// The schedule and size of the probes during one outage.

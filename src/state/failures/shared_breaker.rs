@@ -146,8 +146,8 @@ impl SharedBreaker {
         lock(&self.breaker).take_probe_request()
     }
 
-    pub(crate) fn admit_probe(&self, function: UserFunction) -> bool {
-        lock(&self.breaker).admit_probe(function)
+    pub(crate) fn needs_probe(&self, function: UserFunction) -> bool {
+        lock(&self.breaker).needs_probe(function)
     }
 
     pub(crate) fn on_probe_ended(&self, function: UserFunction, exists: bool) {

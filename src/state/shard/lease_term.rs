@@ -606,14 +606,16 @@ impl LeaseTerm {
         self.had_marks |= marks.is_tentative;
         let mark = (self.had_marks && !keeps_acks || marks != Marks::default())
             .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
+        // A renewal without a mark leaves the row's text alone.
+        let acked = row
+            .filter(|_| mark.is_some() || *store_op != StoreOp::Renew)
+            .and_then(|row| newest_ack_mark(row, mark.as_ref(), tracker, settings));
         if quiet_until.is_some() {
             self.checkpointer.mark_quiet_sent();
         }
         // The row has a single text for marks, so the acks replace all other marks. A sink's marks are never lost this
         // way, because no acks are remembered with a sink that stores positions.
-        self.prepare_ack_mark(store_op, tracker, now, settings)
-            .or_else(|| newest_ack_mark(store_op, tracker, settings).filter(|_| marks == Marks::default()))
-            .or(mark)
+        self.prepare_ack_mark(store_op, tracker, now, settings).or(acked).or(mark)
     }
 
     /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
@@ -780,11 +782,17 @@ impl Drop for LeaseTerm {
 
 /// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without
 /// the mark, the next owner would take that record for its probe (B3).
-fn newest_ack_mark(store_op: &StoreOp, tracker: &Tracker, settings: &Settings) -> Option<QuietMark> {
-    let StoreOp::Save(checkpoint @ Checkpoint::After(_), end_offset) = store_op else { return None };
-    let is_needed = tracker.acked_count() < *end_offset && settings.retries.has_attempt_limit();
-    (is_needed && !settings.resumes_from_sink())
-        .then(|| Some(QuietMark::acked(&tracker.newest_ack()?.number, checkpoint)))?
+fn newest_ack_mark(
+    (checkpoint, end_offset): (&Checkpoint, u64),
+    other: Option<&QuietMark>,
+    tracker: &Tracker,
+    settings: &Settings,
+) -> Option<QuietMark> {
+    let Checkpoint::After(own) = checkpoint else { return None };
+    if tracker.acked_count() > end_offset || !settings.retries.has_attempt_limit() || settings.resumes_from_sink() {
+        return None;
+    }
+    QuietMark::acked(&tracker.newest_ack().filter(|newest| newest.number != *own)?.number, checkpoint, other)
 }
 
 #[cfg(test)]

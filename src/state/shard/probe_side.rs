@@ -24,14 +24,19 @@ impl Shard {
     /// Returns whether the shard's failing records keep new records from being tried: the shard has no more records, is
     /// at a bound, or has records that wait behind the failing ones. `may_queue` says whether the last is possible.
     pub(crate) fn is_blocked_by_failures(&self, may_queue: bool) -> bool {
-        self.with_lock(|inner| {
+        let is_stopped = self.with_lock(|inner| {
             let tracker = &inner.tracker;
             inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted)
                 || !self.accepts_new_records(tracker)
                 // The bound on waiting bytes may leave room only while a failing record has its attempt.
                 || tracker.has_undelivered() && tracker.open_in_flight_count() <= 1
-                || may_queue && tracker.open_count() > inner.watch.failed_records.open_count(tracker)
-        })
+        });
+        is_stopped || may_queue && self.has_untried_records()
+    }
+
+    /// Returns whether the pipeline holds records that have not failed.
+    pub(crate) fn has_untried_records(&self) -> bool {
+        self.with_lock(|inner| inner.tracker.open_count() > inner.watch.failed_records.open_count(&inner.tracker))
     }
 
     /// Returns the lease for a probe, or `None` if the shard must not deliver now.

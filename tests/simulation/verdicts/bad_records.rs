@@ -141,6 +141,46 @@ async fn a_job_waits_for_a_probe_that_takes_longer_than_its_patience() {
     assert_eq!(letters(&harness), 1);
 }
 
+// B3, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_for_first_attempts_that_take_longer_than_its_patience() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 4);
+    let write = async |record: &Delivery| {
+        anyhow::ensure!(name(record) != "a3", "bad");
+        sleep(seconds(150)).await;
+        Ok(())
+    };
+    harness.instance("me").subscribe(with_letters().stop_at_tip()).await.handle(8, write).await.unwrap();
+    assert_eq!(letters(&harness), 1);
+}
+
+// B3, B11
+#[tokio::test(start_paused = true)]
+async fn a_step_that_slow_retries_keep_full_gets_its_probe() {
+    let (harness, table) = split_after(40);
+    let table = table.failing_after(seconds(10));
+    let records = harness.instance("me").subscribe(with_letters()).await.close_on(sleep(seconds(900)));
+    let found = records.map_retrying(8, async |record| table.write([record]).await).timeout(seconds(30));
+    found.handle(8, async |_| Ok::<_, &str>(())).await.unwrap();
+    assert_eq!((table.len(), letters(&harness)), (360, 40));
+}
+
+// B3, R14
+#[tokio::test(start_paused = true)]
+async fn the_probe_is_still_known_after_a_job_or_a_quiet_time_that_ended_at_a_filtered_record() {
+    for is_job in [true, false] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a10"));
+        for records in [10, 0, 10] {
+            put_with_keys(&harness, records, 1);
+            let stream = if is_job { with_letters().stop_at_tip() } else { with_letters() };
+            let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(300)));
+            HandleInKeyOrder.run(records.filter_acking(|record| name(record) != "a9"), &table).await.unwrap();
+        }
+        assert_eq!((table.len(), letters(&harness)), (18, 1), "{is_job}");
+    }
+}
+
 // B3, L10
 #[tokio::test(start_paused = true)]
 async fn on_a_quiet_shard_a_bad_record_waits_for_the_next_record_and_says_so() {

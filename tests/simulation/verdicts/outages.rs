@@ -3,7 +3,7 @@
 use futures::{StreamExt, future::join};
 use tokio::time::{Instant, sleep};
 
-use super::{ENDINGS, ORDERED, Table, index, letters, put_with_keys, with_letters};
+use super::{ENDINGS, HandleInKeyOrder, ORDERED, Table, index, letters, put_with_keys, with_letters};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, millis, name, seconds},
@@ -99,6 +99,22 @@ async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
         lost.extend((table.len() < 300).then(|| (ending, scene, letters(&harness), table.len())));
     }
     assert_eq!(lost, []);
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn an_old_record_of_a_quiet_shard_is_no_evidence_against_a_shard_whose_sink_is_down() {
+    let (harness, start) = (Harness::new(&["a", "z"]), Instant::now());
+    let table = Table::new().refusing(move |record| record < "z" && (5..900).contains(&start.elapsed().as_secs()));
+    harness.kinesis.put("z", 1);
+    let produce = async {
+        for _ in 0..60 {
+            put_with_keys(&harness, 1, 1);
+            sleep(seconds(1)).await;
+        }
+    };
+    join(HandleInKeyOrder.serve(&harness, with_letters(), &table, 960), produce).await.0.unwrap();
+    assert_eq!((table.len(), letters(&harness)), (61, 0));
 }
 
 // A14

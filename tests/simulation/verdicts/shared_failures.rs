@@ -6,7 +6,8 @@ use futures::future::join;
 use tokio::time::sleep;
 
 use super::{
-    BatchLoop, ChunkLoop, Process, ProcessChunks, ProcessInOrder, Table, index, letters, put_with_keys, with_letters,
+    BatchLoop, ChunkLoop, Loop, Process, ProcessChunks, ProcessInOrder, Table, index, letters, put_with_keys,
+    with_letters,
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
@@ -36,6 +37,42 @@ async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
         let bad = records.div_ceil(60);
         assert_eq!((table.len(), letters(&harness)), (records + 20 - bad, bad), "{ending:?}, {scene:?}");
     }
+}
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn a_last_attempt_waits_for_a_chunk_that_fails_at_a_timeout() {
+    let harness = Harness::new(&["a"]);
+    let table = Table::new().refusing(|record| (10..16).contains(&index(record))).failing_after(seconds(30));
+    put_with_keys(&harness, 16, 50);
+    let produce = async {
+        for _ in 0..40 {
+            sleep(seconds(50)).await;
+            put_with_keys(&harness, 1, 1);
+        }
+    };
+    join(ChunkLoop.serve(&harness, with_letters(), &table, 2_400), produce).await.0.unwrap();
+    assert_eq!((table.len(), letters(&harness)), (50, 6));
+}
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn new_records_get_turns_between_slow_last_attempts() {
+    let harness = Harness::new(&["a"]);
+    let table = Table::new().refusing(|record| (20..26).contains(&index(record))).failing_after(seconds(20));
+    let produce = async {
+        let mut longest_queue = 0;
+        for put in 1..=400 {
+            put_with_keys(&harness, 1, 1);
+            sleep(seconds(1)).await;
+            longest_queue = longest_queue.max(put - table.len());
+        }
+        longest_queue
+    };
+    let (result, longest_queue) = join(Loop.serve(&harness, with_letters(), &table, 410), produce).await;
+    result.unwrap();
+    assert_eq!(letters(&harness), 6);
+    assert!(longest_queue < 60, "{longest_queue}");
 }
 
 // A7, A8

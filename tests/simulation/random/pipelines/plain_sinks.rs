@@ -197,7 +197,7 @@ pub(super) async fn write_some(
     if let Err(failure) = world.insert(Place::Sink, taken.iter().map(|(_, item)| *item).collect()).await {
         return answer(&world, &batch, failure);
     }
-    for (epoch, item) in taken {
+    for (epoch, item) in taken.into_iter().filter(|_| !batch.iter().any(Delivery::is_probe)) {
         if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.has_had_an_outage() {
             world.oracle().violate(format!("retried: {item:?} comes again, although only another part failed"));
         }
