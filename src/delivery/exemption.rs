@@ -154,7 +154,7 @@ impl DeliveredRecord {
             is_manual: self.owning_call.is_some() || matches!(function, UserFunction::ManuallySettlingCode(_)),
             is_panic: nack == Nack::Panicked && location == RetryLocation::Subscription,
         };
-        if !shard.is_blocked_by_failures(self.holds_up_later_records(location) || site.is_manual) {
+        if !shard.is_blocked_by_failures(self.holds_up_later_records(location) || site.is_manual, self.record.bytes()) {
             EvidenceSource::NewRecord
         } else if site.allows_probe(*position_sink != PositionSink::None, context.pipeline.has_sets.load(Relaxed)) {
             let needs_drain = self.settlement.is_none() && location == RetryLocation::Subscription;

@@ -315,8 +315,7 @@ impl Subscription {
         context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
             && matches!(history.function, UserFunction::ManuallySettlingCode(_))
             && context.last_stage() == ResequenceStage::DELIVERED
-            && !context.breaker.is_open()
-            && context.breaker.has_failed_with_others(history)
+            && context.breaker.needs_isolation(history)
             && self.solo.is_effective()
     }
 

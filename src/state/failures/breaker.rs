@@ -238,6 +238,7 @@ impl Breaker {
         let is_counted = is_in_streak(*history) || attempt.sibling_history.is_some_and(is_in_streak);
         history.last_failure = tick;
         let new_records = if is_counted || attempt.is_inherited_unsettled { 0 } else { attempt.records };
+        streak.all_records += if is_counted { 0 } else { attempt.records };
         streak.record_failure(attempt.symptom, new_records, reason, now);
         streak.count_towards_outage(new_records, attempt.group);
         let was_open = streak.is_open();
@@ -307,11 +308,14 @@ impl Breaker {
         }
     }
 
-    /// Returns whether the record first failed together with other records, with no success in between. It may then
-    /// have failed only because it shared a write with a poison record.
-    pub(super) fn has_failed_with_others(&self, history: FailureHistory) -> bool {
+    /// Returns whether the record's last attempt has to be alone. That is so if it first failed together with other
+    /// records, as when it shared a write with a poison record, unless an outage exempts the attempt anyway.
+    pub(super) fn needs_isolation(&self, history: FailureHistory) -> bool {
         let mut functions = self.functions.iter().filter(|health| health.function == history.function);
         functions.any(|health| {
+            if self.is_open() && health.last_success < history.needs_success_after {
+                return false;
+            }
             let current = health.streak.iter().filter(|streak| streak.has_several_records());
             let mut streaks =
                 current.map(|it| it.first_failure..=self.clock).chain(health.shared_streaks.iter().cloned());

@@ -158,8 +158,8 @@ impl SharedBreaker {
         lock(&self.breaker).on_probe_failure(function, symptom, Instant::now());
     }
 
-    pub(crate) fn has_failed_with_others(&self, history: FailureHistory) -> bool {
-        lock(&self.breaker).has_failed_with_others(history)
+    pub(crate) fn needs_isolation(&self, history: FailureHistory) -> bool {
+        lock(&self.breaker).needs_isolation(history)
     }
 
     pub(crate) fn panics_for_every_record(&self) -> bool {

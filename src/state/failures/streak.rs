@@ -41,6 +41,8 @@ pub(super) struct FunctionFailureStreak {
     /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
     ungrouped: u64,
     groups: BTreeSet<u32>,
+    /// The number of different records that have failed, including those that `records` leaves out (A17).
+    pub(super) all_records: u64,
     /// Whether some of `records` failed together, in an `AckSet`.
     has_failed_set: bool,
     /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`], or a probe
@@ -69,6 +71,7 @@ impl FunctionFailureStreak {
             records: 0,
             ungrouped: 0,
             groups: BTreeSet::new(),
+            all_records: 0,
             has_failed_set: false,
             panics: 0,
             broken_at: None,
@@ -146,7 +149,7 @@ impl FunctionFailureStreak {
 
     /// Returns whether more than one record has failed, so that some may have failed only because of the others.
     pub(super) fn has_several_records(&self) -> bool {
-        self.records > 1
+        self.all_records > 1
     }
 
     /// Returns whether enough different records have failed in a row that they are unlikely to all be poison.

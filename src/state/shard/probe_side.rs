@@ -23,15 +23,12 @@ pub(crate) struct ProbeLease {
 impl Shard {
     /// Returns whether the shard's failing records keep new records from being tried: the shard has no more records, is
     /// at a bound, or has records that wait behind the failing ones. `may_queue` says whether the last is possible.
-    pub(crate) fn is_blocked_by_failures(&self, may_queue: bool) -> bool {
+    /// `bytes` is the size of the record that has just failed, and does not count as waiting yet.
+    pub(crate) fn is_blocked_by_failures(&self, may_queue: bool, bytes: usize) -> bool {
         let is_stopped = self.with_lock(|inner| {
-            let tracker = &inner.tracker;
-            inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted)
-                || !self.accepts_new_records(tracker)
-                // The bound on waiting bytes may leave room only while a failing record has its attempt.
-                || tracker.has_undelivered() && tracker.open_in_flight_count() <= 1
+            inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted) || !self.accepts_new_records(&inner.tracker)
         });
-        is_stopped || may_queue && self.has_untried_records()
+        is_stopped || self.returned_bytes.is_full_after(bytes) || may_queue && self.has_untried_records()
     }
 
     /// Returns whether the pipeline holds records that have not failed.

@@ -9,6 +9,7 @@ use crate::{
     config::redelivery::NackReason,
     error::{KinesisError, service::StoreError},
     position::{
+        Checkpoint,
         marks::RepositionMark,
         resume::{SinkError, SinkKey},
         sink::{
@@ -117,7 +118,14 @@ impl Shard {
     /// before any record is read (Z1). Fails if `generation` has ended.
     pub(crate) fn resume(&self, generation: u64, lease_update: ResumeLeaseUpdate) -> Result<(), GenerationOver> {
         self.with_lock_and_wake(|inner| {
-            inner.current_term(generation).map(|term| term.resume(lease_update)).ok_or(GenerationOver)
+            let resumes_after = if let Some(Checkpoint::After(number)) = &lease_update.checkpoint {
+                Some(number.clone())
+            } else {
+                None
+            };
+            inner.current_term(generation).ok_or(GenerationOver)?.resume(lease_update);
+            inner.tracker.inherit_newest_ack(resumes_after);
+            Ok(())
         })
     }
 

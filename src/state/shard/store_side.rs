@@ -111,12 +111,8 @@ impl Shard {
             }
             inner.sink_resume.end_stamp = None;
             let term = inner.term.as_mut()?;
-            let inherited_ack = match &checkpoint {
-                // The sink's position may be ahead of the row's checkpoint.
-                Checkpoint::After(number) if self.context.settings.resumes_from_sink() => Some(number.clone()),
-                _ => term.inherited_ack.take().filter(|(at, _)| *at == checkpoint).map(|(_, number)| number),
-            };
-            inner.tracker.inherit_newest_ack(inherited_ack);
+            let inherited_ack = term.inherited_ack.take().filter(|(at, _)| *at == checkpoint);
+            inner.tracker.inherit_newest_ack(inherited_ack.map(|(_, number)| number));
             let reposition = match cause {
                 OpenCause::Row(reposition) => reposition,
                 OpenCause::TentativeInitial => {

@@ -53,6 +53,16 @@ async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
     }
 }
 
+// B3, A5
+#[tokio::test(start_paused = true)]
+async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard() {
+    for (ending, bad) in [Handle, Loop].into_iter().flat_map(|ending| (4..9).map(move |bad| (ending, bad))) {
+        let (harness, table) = split_after(bad);
+        ending.serve(&harness, with_letters().max_buffered_bytes(4_096).read_limit(2), &table, 300).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}");
+    }
+}
+
 // B3, H1
 #[tokio::test(start_paused = true)]
 async fn bad_records_at_the_end_of_a_shard_do_not_block_its_children() {

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::fleet::Fleet;
+use super::{fleet::Fleet, plan::Sink};
 use crate::util::mutex::lock;
 
 /// The good records before the bad ones. Some of them pass any filters.
@@ -26,13 +26,15 @@ pub(super) fn play(fleet: &mut Fleet) {
     world.is_outage_undeclared.store(!fleet.rng.one_in(4), Ordering::Relaxed);
     let shard = *fleet.rng.pick(&lock(&world.streams[0]).open_shards());
     let bad = if world.plan.bad_record_site().is_some() { *fleet.rng.pick(&[0, 1, 3, 14]) } else { 0 };
+    // Once a sink's position names a dead letter, the next owner has no probe for further bad records.
+    let bad = if world.plan.resumes() { bad.min(1) } else { bad };
     fleet.note(&format!("shard {shard} ends with {bad} bad records"));
     fleet.keep_one_running();
     put(fleet, shard, GOOD_RECORDS, false);
     put(fleet, shard, bad, true);
-    let mut events = vec![Event::Outage, Event::Split, Event::Deploy, *fleet.rng.pick(&[Event::Deploy, Event::Join])];
-    // A sink's position may name a record that it never got, and then the next owner has no probe.
-    events.truncate(if world.plan.resumes() && bad > 1 { 2 } else { 4 });
+    // The watermark is checked only against a process that has all shards.
+    let joins = fleet.rng.one_in(2) && !matches!(world.plan.sink, Sink::Sets { .. });
+    let mut events = vec![Event::Outage, Event::Split, Event::Deploy, if joins { Event::Join } else { Event::Deploy }];
     let mut outage_ends = 0;
     while !events.is_empty() {
         let pause = if fleet.rng.one_in(3) { fleet.rng.below(300) } else { fleet.rng.below(20_000) };

@@ -489,6 +489,9 @@ impl Plan {
             None
         } else if has_step || is_manual {
             Some(BadRecordSite::Sink)
+        } else if self.resumes() && self.any(|step| matches!(step, Step::Batches(_))) {
+            // `batches` cannot know that its batch is not meant for the sink.
+            None
         } else {
             self.any(|step| matches!(step, Step::Retrying { .. })).then_some(BadRecordSite::Lookup)
         }

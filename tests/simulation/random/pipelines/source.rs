@@ -175,7 +175,7 @@ impl Watch {
         ));
         let held = self.held.entry(generation(&delivery)).or_default();
         held.retain(|record| record.strong_count() > 0);
-        held.push(Arc::downgrade(&payload.held));
+        held.extend((!delivery.is_probe()).then(|| Arc::downgrade(&payload.held)));
         if held.len() > 2 * self.world.plan.source.max_in_flight {
             oracle.violate(format!("bound: the pipeline holds {} records with {record:?}", held.len()));
         }
