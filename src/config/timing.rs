@@ -73,8 +73,6 @@ pub(crate) const REPEAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a delivery that has to be alone waits for the records in flight while none of them gets an outcome, and how
 /// long the other records then wait for its own outcome. This outlasts a write that fails at a timeout of 30 s.
 pub(crate) const SOLO_WAIT_LIMIT: Duration = Duration::from_secs(45);
-/// The same for a record in a keyed step, where the records in flight may be waiting for that very record.
-pub(crate) const KEYED_SOLO_WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 // An overloaded sink (B13)
 

@@ -11,10 +11,10 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::{
-    config::timing::{KEYED_SOLO_WAIT_LIMIT, SOLO_WAIT_LIMIT},
+    config::timing::SOLO_WAIT_LIMIT,
     delivery::{probe::Probe, step::next_recheck},
     state::{
         progress::tracker::RecordId,
@@ -73,8 +73,6 @@ pub(super) enum SoloStep {
 #[derive(Default)]
 pub(super) struct Solo {
     state: SoloState,
-    /// How long each wait of the current record may last.
-    limit: Duration,
     /// The number of records that were still in flight when the last wait for them ran out. The next record does not
     /// wait for that many.
     stuck: usize,
@@ -96,8 +94,6 @@ impl Solo {
 
     /// Makes `record` the next one to be delivered. Call this only while no other record is [active](Self::is_active).
     pub(super) fn start(&mut self, record: SoloRecord, now: Instant) {
-        let is_keyed = matches!(&record, SoloRecord::LastAttempt(_, nacked) if nacked.settlement.is_some());
-        self.limit = if is_keyed { KEYED_SOLO_WAIT_LIMIT } else { SOLO_WAIT_LIMIT };
         self.state = SoloState::Draining { record: Box::new(record), in_flight: usize::MAX, since: now };
     }
 
@@ -107,7 +103,7 @@ impl Solo {
                 let in_flight = shards.all().iter().map(|shard| shard.open_in_flight_count()).sum();
                 let since = if in_flight == before { since } else { now };
                 let needs_drain = !matches!(&*record, SoloRecord::Probe(ready) if !ready.probe.target.needs_drain);
-                if needs_drain && in_flight > self.stuck && now - since < self.limit {
+                if needs_drain && in_flight > self.stuck && now - since < SOLO_WAIT_LIMIT {
                     self.state = SoloState::Draining { record, in_flight, since };
                     return SoloStep::HoldUntil(next_recheck(since, now));
                 }
@@ -122,7 +118,7 @@ impl Solo {
                 SoloStep::Deliver(*record)
             }
             SoloState::AwaitingOutcome(delivered, since) => {
-                if delivered.is_in_flight() && now - since < self.limit {
+                if delivered.is_in_flight() && now - since < SOLO_WAIT_LIMIT {
                     self.state = SoloState::AwaitingOutcome(delivered, since);
                     return SoloStep::HoldUntil(next_recheck(since, now));
                 }

@@ -308,13 +308,14 @@ impl Subscription {
     }
 
     /// Returns whether the next attempt of a record is its last, and could fail only because the user's code nacks a
-    /// whole chunk. Behind a resequencer, a record cannot travel alone.
+    /// whole chunk. Behind a resequencer or a keyed step, a record cannot travel alone.
     fn needs_solo(&mut self, nacked: &NackedRecord) -> bool {
         let context = &self.context;
         let Some(history) = nacked.history else { return false };
         context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
             && matches!(history.function, UserFunction::ManuallySettlingCode(_))
             && context.last_stage() == ResequenceStage::DELIVERED
+            && nacked.settlement.is_none()
             && context.breaker.needs_isolation(history)
             && self.solo.is_effective()
     }

@@ -489,8 +489,9 @@ impl Plan {
             None
         } else if has_step || is_manual {
             Some(BadRecordSite::Sink)
-        } else if self.resumes() && self.any(|step| matches!(step, Step::Batches(_))) {
-            // `batches` cannot know that its batch is not meant for the sink.
+        } else if self.resumes() && self.any(|step| matches!(step, Step::Batches(_) | Step::Filter | Step::Split(_))) {
+            // `batches` cannot know that its batch is not meant for the sink. The other steps can leave out the record
+            // at the sink's position, which is the only probe of the next owner.
             None
         } else {
             self.any(|step| matches!(step, Step::Retrying { .. })).then_some(BadRecordSite::Lookup)
@@ -498,10 +499,10 @@ impl Plan {
     }
 
     /// Whether a last attempt gets a write of its own. In a plain chunk, that holds only without a
-    /// resequencer, and against the records of its own stream.
+    /// resequencer or a keyed step, and against the records of its own stream.
     pub(super) fn isolates_last_attempts(&self) -> bool {
         !matches!(self.sink, Sink::EachChunk { .. })
-            || self.source.streams == 1 && !self.any(|step| step == Step::Resequence)
+            || self.source.streams == 1 && !self.any(|step| matches!(step, Step::Resequence | Step::BufferBy { .. }))
     }
 
     /// Whether nothing but the sink gives an item back.
