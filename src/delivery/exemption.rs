@@ -100,7 +100,7 @@ impl DeliveredRecord {
         match history.filter(|_| has_attempt_limit && self.handle.is_running()) {
             Some(history) => {
                 let source = self.evidence_source(function, nack, location);
-                self.await_evidence(history, source, location, reason, delay)
+                self.await_evidence(history, (source, location), reason, delay)
             }
             None => Some(delay),
         }
@@ -169,8 +169,7 @@ impl DeliveredRecord {
     fn await_evidence(
         &self,
         history: FailureHistory,
-        source: EvidenceSource,
-        location: RetryLocation,
+        (source, location): (EvidenceSource, RetryLocation),
         reason: &NackReason,
         delay: Duration,
     ) -> Option<Duration> {

@@ -27,7 +27,7 @@ pub(crate) async fn read_record(
         let page = service.read(stream, &iterator, 1).await.map_err(failed)?;
         match (first_user_record(&page.records, &number), page.next_iterator) {
             (Some(record), _) => return Ok(record),
-            (None, Some(next)) if page.records.len() == 0 => iterator = next,
+            (None, Some(next)) if page.records.is_empty() => iterator = next,
             (None, _) => break,
         }
     }

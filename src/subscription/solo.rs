@@ -67,7 +67,7 @@ pub(super) enum SoloStep {
     HoldUntil(Instant),
     /// Deliver only new records, and ask again at this time.
     DeliverNewUntil(Instant),
-    Deliver(SoloRecord),
+    Deliver(Box<SoloRecord>),
 }
 
 #[derive(Default)]
@@ -115,7 +115,7 @@ impl Solo {
                     }
                 };
                 self.state = SoloState::AwaitingOutcome(delivered, now);
-                SoloStep::Deliver(*record)
+                SoloStep::Deliver(record)
             }
             SoloState::AwaitingOutcome(delivered, since) => {
                 if delivered.is_in_flight() && now - since < SOLO_WAIT_LIMIT {

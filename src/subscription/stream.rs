@@ -224,9 +224,9 @@ impl Subscription {
                 None | Some(SoloStep::DeliverAsUsual) => self.context.breaker.delivery_filter(now),
                 Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
                 Some(SoloStep::DeliverNewUntil(at)) => self.context.breaker.delivery_filter(now).only_new_until(at),
-                Some(SoloStep::Deliver(record)) => match self.deliver_alone(record, now) {
+                Some(SoloStep::Deliver(record)) => match self.deliver_alone(*record, now) {
                     Poll::Pending => continue,
-                    item => return item,
+                    item @ Poll::Ready(_) => return item,
                 },
             };
             let mut ran_user_callback = false;
@@ -287,7 +287,7 @@ impl Subscription {
         loop {
             match self.solo.next_step(&self.shards, now) {
                 SoloStep::DeliverAsUsual if self.poll_prober(now, cx) => {}
-                SoloStep::Deliver(record) => return self.deliver_alone(record, now),
+                SoloStep::Deliver(record) => return self.deliver_alone(*record, now),
                 _ => return Poll::Pending,
             }
         }

@@ -203,7 +203,7 @@ impl Breaker {
         history.take_if(|history| history.function != function || health.was_in_outage(*history));
         let history = history.get_or_insert(FailureHistory::new(function, tick));
         let is_suspect = !is_declared && health.is_suspected_poison(*history);
-        let until_probe = if is_suspect { None } else { self.extend_streak(index, attempt, history, reason, now) };
+        let until_probe = if is_suspect { None } else { self.extend_streak(attempt, history, reason, now) };
         let exemption = match until_probe {
             Some(until_probe) => Some(AttemptExemption::Outage(backoff.max(until_probe).min(MAX_OUTAGE_BACKOFF))),
             None if is_last_attempt && !history.has_later_success => {
@@ -220,18 +220,18 @@ impl Breaker {
         exemption
     }
 
-    /// Adds the failure that has just advanced the clock to the streak of the function at `index`. Returns the time
+    /// Adds the failure that has just advanced the clock to the streak of its function. Returns the time
     /// until the next probe if the streak holds the breaker open.
     fn extend_streak(
         &mut self,
-        index: usize,
         attempt: FailedAttempt,
         history: &mut FailureHistory,
         reason: &NackReason,
         now: Instant,
     ) -> Option<Duration> {
         let (tick, is_declared) = (self.clock, attempt.symptom == FailureSymptom::Unavailable);
-        let streak = self.functions[index].streak.get_or_insert_with(|| FunctionFailureStreak::new(tick, now));
+        let health = self.functions.iter_mut().rfind(|health| health.function == attempt.function)?;
+        let streak = health.streak.get_or_insert_with(|| FunctionFailureStreak::new(tick, now));
         let is_in_streak = |earlier: FailureHistory| {
             earlier.function == attempt.function && earlier.last_failure >= streak.first_failure
         };
@@ -565,7 +565,9 @@ mod tests {
                     'c' => start_tick = breaker.clock(),
                     's' => _ = breaker.on_success(ObservedSuccess::Ack(start_tick), now),
                     _ => {
-                        history.iter_mut().for_each(|history| breaker.refresh_history(history));
+                        if let Some(history) = &mut history {
+                            breaker.refresh_history(history);
+                        }
                         let attempt = if event == 'f' { NACK } else { LAST };
                         let exemption = breaker.on_failure(attempt, &mut history, &NackReason::Nacked, now);
                         assert_eq!(exemption.is_some(), event == 'l', "{events}");

@@ -62,7 +62,7 @@ impl Worker {
                 Ok(Some(Ok(batch)))
                     if batch.len() > 1 && self.rng.one_in(3) && batch.iter().all(|it| self.writes(it)) =>
                 {
-                    commit(&self.oracle, batch).await
+                    commit(&self.oracle, batch).await;
                 }
                 Ok(Some(Ok(batch))) => held.deliveries.extend(batch),
                 Ok(Some(Err(_))) | Err(_) => {}

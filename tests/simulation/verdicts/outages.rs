@@ -145,7 +145,13 @@ async fn a_job_whose_lookup_and_files_both_fail_makes_no_dead_letter() {
     harness.kinesis.put("a", 1_000);
     let records = harness.instance("me").subscribe(with_letters().stop_at_tip().patience(seconds(900))).await;
     let found = records.map_retrying(64, async |record| table.write([record]).await);
-    let mut files = Box::pin(found.fold_by_shard(|_| 0, |rows, _| Ok::<_, &str>(*rows += 1).map(|()| 1)));
+    let mut files = Box::pin(found.fold_by_shard(
+        |_| 0,
+        |rows, _| {
+            *rows += 1;
+            Ok::<_, &str>(1)
+        },
+    ));
     let mut rows = 0;
     while let Some(file) = files.next().await {
         let file = file.unwrap();

@@ -43,7 +43,10 @@ async fn the_probe_of_an_aggregated_record_is_one_user_record() {
     let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
     let write = async |record: &Delivery| match record.sub_sequence_number().unwrap() {
         3 => Err("bad"),
-        number => Ok(lock(&written).push((number, record.payload().clone()))),
+        number => {
+            lock(&written).push((number, record.payload().clone()));
+            Ok(())
+        }
     };
     records.handle(1, write).await.unwrap();
     let written = written.into_inner().unwrap();
@@ -101,7 +104,10 @@ async fn the_probe_of_a_split_record_is_its_newest_written_part() {
         let parts = records.split_each(|_| Ok::<_, &str>(0..5_usize)).filter_acking(|part| *part.payload() < 4);
         let write = async |part: &Delivery<usize>| match 10 * index(name(part)) + *part.payload() {
             row if row == bad => Err("bad"),
-            row => Ok(lock(&written).push(row)),
+            row => {
+                lock(&written).push(row);
+                Ok(())
+            }
         };
         parts.handle(8, write).in_key_order().await.unwrap();
         let mut expected: Vec<_> =
@@ -126,7 +132,13 @@ async fn no_probe_counts_in_a_fold() {
         } else {
             records.map_retrying(8, async |record| table.write([record]).await).boxed_local()
         };
-        let folds = found.fold_by_shard(|_| 0, |rows, _| Ok::<_, Infallible>(*rows += 1).map(|()| 1));
+        let folds = found.fold_by_shard(
+            |_| 0,
+            |rows, _| {
+                *rows += 1;
+                Ok::<_, Infallible>(1)
+            },
+        );
         let rows = folds.map_ok(|fold| (fold.value, fold.acks.ack()).0).try_collect::<Vec<usize>>().await.unwrap();
         assert_eq!((rows.iter().sum::<usize>(), table.repeats(), letters(&harness)), (4, 1, 1));
     }
