@@ -196,7 +196,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         HeldSlot { shard: self.slots.reacquire(delivery.handle()), queue }
     }
 
-    /// Starts another future for a delivery, in the slot that the delivery already holds.
+    /// Starts another future for a delivery, in the slot that the delivery already holds. If a probe of its key is
+    /// running, the delivery gives the slot up and waits.
     pub(super) fn restart_in_slot(
         &mut self,
         slot: HeldSlot,
@@ -204,6 +205,10 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         retry_state: StepRetryState,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
+        if !delivery.is_probe() && slot.queue.as_ref().is_some_and(|it| self.probed.is_running(it.queue_id)) {
+            self.slots.release(slot.shard);
+            return self.probed.wait(SlotWaiter::new(delivery, StartKind::Retry(Box::new(retry_state), slot.queue)));
+        }
         let open_read = OpenReadGuard::for_shard(delivery.handle());
         let future = f(delivery, Some(Box::new(retry_state)));
         self.running.push(TrackedFuture { future, busy_queue: slot.queue, shard: slot.shard, _open_read: open_read });
@@ -342,6 +347,11 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             poll_scope::with_cleared_scope(|| self.running.poll_next_unpin(cx))
         {
             self.slots.release(shard);
+            if let Some(tracked) = &finished.1
+                && self.probed.has_waiting_probe(tracked.queue_id)
+            {
+                self.resume_probed_key(tracked.queue_id);
+            }
             return Poll::Ready(finished);
         }
         *pending = Some(self.running.len());
@@ -512,7 +522,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
         let Some(tracked) = queue else { return };
         if tracked.record_key.record_id.is_probe() {
-            return self.end_probe(tracked.queue_id);
+            return self.resume_probed_key(tracked.queue_id);
         }
         self.keys.on_work_finished(&tracked);
         if tracked.outcome() == RecordOutcome::Nacked {
@@ -520,9 +530,9 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Queues the deliveries that have waited for the probe of their key for a slot.
+    /// Queues for a slot whatever has waited for the future of this key to end: a probe, or the deliveries behind one.
     #[cold]
-    fn end_probe(&mut self, queue: u64) {
+    fn resume_probed_key(&mut self, queue: u64) {
         for waiter in self.probed.on_end(queue) {
             let Some(delivery) = &waiter.buffered.delivery else { continue };
             let shard = self.slots.register_shard(delivery.handle());
@@ -617,13 +627,15 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         start: StartKind,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        if start.queue_id().is_some_and(|queue| self.probed.is_running(queue)) {
+        let must_wait = matches!(start, StartKind::Probe(queue) if self.is_running(queue))
+            || start.queue_id().is_some_and(|queue| self.probed.is_running(queue));
+        if must_wait {
             self.probed.wait(SlotWaiter::new(delivery, start));
             return self.slots.remove_if_unused(shard);
         }
         let (busy_queue, retry_state) = match start {
             StartKind::Keyless => (None, None),
-            StartKind::Probe(queue) if delivery.is_outdated_probe() || self.is_running(queue) => {
+            StartKind::Probe(_) if delivery.is_outdated_probe() => {
                 delivery.nack_unseen();
                 return self.slots.remove_if_unused(shard);
             }

@@ -18,10 +18,7 @@ use crate::{
     reading::reread::read_record,
     state::{
         context::SubscriptionContext,
-        failures::{
-            evidence::UserFunction,
-            evidence_wait::{ProbeRequest, ProbeTarget},
-        },
+        failures::{evidence::UserFunction, evidence_wait::ProbeRequest},
         progress::tracker::AckedRecord,
         shard::{ProbeLease, Shard, Shards},
     },
@@ -130,9 +127,8 @@ impl Prober {
         if shard.context.check_max_age(record.arrived_at, now).is_some() {
             return report_missing(&shard.context, request, "the record is older than `max_age`");
         }
-        // A keyed step drops a probe while its key is running, which may be so at every request.
-        let target = ProbeTarget { needs_drain: request.target.needs_drain || request.misses > 0, ..request.target };
-        let probe = Arc::new(Probe { shard: origin, part: acked.part, target, frontier: lease.frontier });
+        let probe =
+            Arc::new(Probe { shard: origin, part: acked.part, target: request.target, frontier: lease.frontier });
         self.state = ProberState::Sent(request.target.function, Arc::downgrade(&probe));
         Some(ReadyProbe { shard, lease, record, probe })
     }

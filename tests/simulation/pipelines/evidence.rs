@@ -214,7 +214,9 @@ async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_n
         harness.until(80_000).await;
     };
     during(handled.timeout(seconds(2)).in_key_order(), traffic).await;
-    assert_eq!((dead(&harness).len(), tally(&lock(&rows), &range("a", 0..600))), (0, EACH_ONCE));
+    // Every key is blocked, so a probe may be the first call to succeed.
+    let tally = tally(&lock(&rows), &range("a", 0..600));
+    assert_eq!((dead(&harness).len(), tally.lost, tally.surplus <= 1), (0, 0, true), "{tally:?}");
 }
 
 // B3, A14

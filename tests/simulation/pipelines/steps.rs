@@ -255,7 +255,7 @@ pub(super) async fn kill_after(time: u64, instance: &Instance, pipeline: impl Fu
 pub(in crate::simulation) struct Tally {
     pub(super) lost: usize,
     /// Repeats, and rows that were not expected.
-    surplus: usize,
+    pub(super) surplus: usize,
 }
 
 pub(crate) const EACH_ONCE: Tally = Tally { lost: 0, surplus: 0 };

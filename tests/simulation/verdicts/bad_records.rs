@@ -176,6 +176,28 @@ async fn a_step_that_slow_retries_keep_full_gets_its_probe() {
     assert_eq!((table.len(), letters(&harness)), (360, 40));
 }
 
+// B3, B10
+#[tokio::test(start_paused = true)]
+async fn a_probe_whose_key_is_nearly_always_running_gets_its_turn() {
+    for (ending, keys) in [HandleInKeyOrder, KeyedLoop].into_iter().flat_map(|it| (2..6).map(move |keys| (it, keys))) {
+        let harness = Harness::new(&["a"]);
+        let table = Table::new().refusing(move |record| record.starts_with('a') && index(record) >= keys);
+        let table = table.failing_after(seconds(25));
+        let produce = async {
+            put_with_keys(&harness, keys, keys);
+            for key in 0..keys {
+                sleep(seconds(2)).await;
+                harness.kinesis.put_keyed("a", &key.to_string(), "quake".into());
+            }
+            harness.kinesis.split("a", ["b", "c"]);
+        };
+        let stream = with_letters().max_attempts(2);
+        join(ending.serve(&harness, stream, &table, 150), produce).await.0.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (keys, keys), "{ending:?}, {keys}");
+        table.assert_no_older_value((ending, keys));
+    }
+}
+
 // B3, R14
 #[tokio::test(start_paused = true)]
 async fn the_probe_is_still_known_after_a_job_or_a_quiet_time_that_ended_at_a_filtered_record() {

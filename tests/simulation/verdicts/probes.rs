@@ -94,6 +94,28 @@ async fn a_slow_probe_does_not_overwrite_the_record_that_succeeds_after_it() {
     }
 }
 
+// B3, B13
+#[tokio::test(start_paused = true)]
+async fn a_slow_probe_does_not_overwrite_a_record_that_an_overloaded_sink_accepts_meanwhile() {
+    for is_probe_refused in [false, true] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a1"));
+        put_with_keys(&harness, 3, 2);
+        harness.kinesis.split("a", ["b", "c"]);
+        let write = async |record: &Delivery| -> anyhow::Result<()> {
+            let is_probe = name(record) == "a0" && record.attempt() > 1;
+            if (name(record) == "a2" || is_probe && is_probe_refused) && harness.millis() < 30_000 {
+                return Err(HandlerError::overloaded("busy").into());
+            }
+            sleep(seconds(if is_probe { 25 } else { 0 })).await;
+            table.write([record]).await.map_err(anyhow::Error::msg)
+        };
+        let records = harness.instance("me").subscribe(with_letters()).await.close_on(sleep(seconds(200)));
+        records.handle(8, write).in_key_order().await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (2, 1), "{is_probe_refused}");
+        table.assert_no_older_value(is_probe_refused);
+    }
+}
+
 // B3, A9
 #[tokio::test(start_paused = true)]
 async fn the_probe_of_a_split_record_is_its_newest_written_part() {
