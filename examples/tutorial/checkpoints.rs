@@ -11,8 +11,8 @@ struct Order {
 
 async fn ship(order: &Delivery<Order>) -> anyhow::Result<()> {
     let Order { id, customer, items } = order.payload();
-    tokio::time::sleep(Duration::from_millis(100)).await; // Stands for a call to the warehouse.
-    if *items > 100 || (*id == 1 && order.attempt() == 1) {
+    tokio::time::sleep(Duration::from_millis(100 + u64::from(*items))).await; // Stands for a call to the warehouse.
+    if *items > 100 || (*id == 1 && order.attempt() < 3) {
         println!("order {id}: attempt {} failed", order.attempt());
         anyhow::bail!("out of stock");
     }

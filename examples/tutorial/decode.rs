@@ -11,7 +11,7 @@ struct Order {
 
 async fn ship(order: &Delivery<Order>) -> anyhow::Result<()> {
     let Order { id, customer, items } = order.payload();
-    tokio::time::sleep(Duration::from_millis(100)).await; // Stands for a call to the warehouse.
+    tokio::time::sleep(Duration::from_millis(100 + u64::from(*items))).await; // Stands for a call to the warehouse.
     println!("order {id}: shipped {items} items to {customer}");
     Ok(())
 }

@@ -118,14 +118,16 @@ async fn a_function_that_breaks_its_transaction_advances_no_position() {
     let lost_its_way =
         job.backfill(job.sink(), async |to, _| Ok(to.batch_execute("SET LOCAL search_path = ''").await?));
     assert!(lost_its_way.await.unwrap_err().to_string().contains("changed the role or search_path"));
+    // The second record shows that the sink works.
+    job.publish(STREAM, 1..2).await;
     let ignored = job.backfill(job.sink(), async |transaction, rows| {
         insert(&job.table, transaction, rows).await?;
-        drop(transaction.batch_execute("SELECT 1 / 0").await);
+        drop(transaction.batch_execute(&format!("SELECT 1 / {}", rows[0].payload())).await);
         Ok(())
     });
     ignored.await.unwrap();
     assert!(matches!(&job.letters()[..], [(_, reason)] if reason.contains("ignored an error")), "{:?}", job.letters());
-    assert!(job.rows().await.is_empty());
+    assert_eq!(job.rows().await, [1]);
 }
 
 // Z6
