@@ -1,11 +1,11 @@
 //! Looks up something for each record, for up to 32 records at once, and keeps the order of each partition key. Retries
-//! failed records, and sends those that keep failing to a dead-letter stream.
+//! failed records, and sends malformed ones to a dead-letter stream.
 //!
 //! `cargo run --example enrich` needs no AWS account. It publishes 1,707 earthquakes to an emulator; the key is a
 //! square of the map, and some of the records are truncated. A slow service that sometimes fails enriches each record.
 //! After a failure the program gives the record back: later records of its key wait for the redelivery, and other keys
-//! continue. A record that can never be enriched becomes a dead letter, and its key continues. At the end the program
-//! checks that every record was enriched exactly once, in the order of its key, or is a dead letter.
+//! continue. It rejects a record that can never be enriched, which becomes a dead letter, and its key continues. At the
+//! end the program checks that every record was enriched exactly once, in the order of its key, or is a dead letter.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -45,9 +45,6 @@ struct Options {
 /// The longest time that a run may take, also on AWS.
 const PATIENCE: Duration = Duration::from_mins(3);
 
-/// How often a record is delivered at most.
-const ATTEMPTS: u32 = 4;
-
 /// Stands for a table of enriched events: the id of each record, and its nearest town.
 type Table = Mutex<Vec<(String, String)>>;
 
@@ -57,8 +54,8 @@ async fn main() -> ExitCode {
     exit_code("warn", async { timeout(PATIENCE, run(Options::parse())).await? }).await
 }
 
-/// Enriches one record. `buffer_by_key` starts the next record of its key once this one is settled or spent. Returns
-/// its id, unless it will be retried.
+/// Enriches one record. `buffer_by_key` starts the next record of its key once this one is settled. Returns its id,
+/// unless it will be retried.
 async fn enrich(quake: Delivery, service: &Gazetteer, table: &Table) -> Result<Option<String>, KinesisError> {
     let id = id_of(&quake);
     match service.nearest_town(quake.payload(), quake.attempt()).await {
@@ -67,11 +64,14 @@ async fn enrich(quake: Delivery, service: &Gazetteer, table: &Table) -> Result<O
             quake.ack();
             Ok(Some(id))
         }
+        // After a nack, the record would wait until another one has shown that the service works.
+        Err(failure) if failure.is::<serde_json::Error>() => {
+            quake.reject(format_args!("not an event: {failure}"));
+            Ok(Some(id))
+        }
         Err(failure) => {
-            let is_last = quake.attempt() >= ATTEMPTS;
-            // After the last attempt, the dead letter states this reason.
             quake.nack_because(failure);
-            Ok(is_last.then_some(id))
+            Ok(None)
         }
     }
 }
@@ -85,7 +85,6 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
     let quakes = KinesisStream::reliable(kinesis.stream())
         .initial_position(KinesisPosition::latest())
         .retry_backoff(Duration::from_millis(200)..=Duration::from_secs(2))
-        .max_attempts(ATTEMPTS)
         .dead_letter(dead_letter)
         .stop_after_rejections(100);
     // The subscription reads every record that is published after `subscribe` returned.

@@ -63,6 +63,8 @@ const USUAL: Deploy = Deploy {
 struct Outcome {
     stored: BTreeSet<String>,
     repeats: usize,
+    /// The repeats that were marked as redeliveries, which those of a deploy are not.
+    probes: usize,
     latest_of_key: BTreeMap<String, u64>,
     keys_gone_back: usize,
 }
@@ -91,7 +93,9 @@ impl Scene {
             _ => {}
         }
         let mut outcome = lock(&self.outcome);
-        outcome.repeats += usize::from(!outcome.stored.insert(name(delivery).to_owned()));
+        let is_repeat = !outcome.stored.insert(name(delivery).to_owned());
+        outcome.repeats += usize::from(is_repeat);
+        outcome.probes += usize::from(is_repeat && delivery.attempt() > 1);
         let before = outcome.latest_of_key.insert(delivery.partition_key().unwrap().to_owned(), index);
         outcome.keys_gone_back += usize::from(before > Some(index));
         Ok(())
@@ -173,7 +177,9 @@ impl Deploy {
         let with = self.play(stream.clone().remember_acks(), stream.remember_acks(), 90).await;
         println!("{self:?}: {} repeats without, {} with", without.repeats, with.repeats);
         assert!(without.repeats > 0, "{self:?}");
-        assert_eq!(with.repeats, 0, "{self:?}");
+        assert_eq!(with.repeats, with.probes, "{self:?}");
+        // In key order, a bad record blocks a good one after the producer has ended, which takes a probe (B3).
+        assert!(with.probes <= usize::from(matches!(self.program, Program::InKeyOrder)), "{self:?}");
         if let Program::InKeyOrder = self.program {
             assert_eq!(with.keys_gone_back, 0, "{self:?}");
         }

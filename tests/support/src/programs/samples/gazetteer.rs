@@ -27,9 +27,9 @@ pub struct Gazetteer {
 }
 
 impl Gazetteer {
-    /// Takes 1 to 10 ms. Fails the first attempt for a few of the events, and every attempt for what is `not an event`.
+    /// Takes 1 to 10 ms. Fails the first attempt for a few of the events, and every attempt for what is no JSON.
     pub async fn nearest_town(&self, event: &[u8], attempt: u32) -> Result<String, Failure> {
-        let event: Value = serde_json::from_slice(event).map_err(|error| format!("not an event: {error}"))?;
+        let event: Value = serde_json::from_slice(event)?;
         let time = event["time"].as_u64().unwrap_or_default();
         self.most.fetch_max(self.running.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
         sleep(Duration::from_millis(1 + time / 10 % 10)).await;
