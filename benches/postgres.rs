@@ -154,6 +154,6 @@ async fn sink(url: &str, endpoint: &str, records: usize, batch: usize) -> Result
         Ok(written.await??)
     });
     let cost = cost.await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     cost
 }

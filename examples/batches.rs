@@ -25,6 +25,6 @@ async fn main() -> anyhow::Result<()> {
         }
         batch.ack();
     }
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(())
 }

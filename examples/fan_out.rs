@@ -47,7 +47,7 @@ async fn run(Options { strong, mut kinesis }: Options) -> Result<(), Failure> {
     let archive = archive(broker.subscribe(quakes.clone().consumer("archive")).await?, &file);
     let alerts = alert(broker.subscribe(quakes.consumer("alerts")).await?, strong);
     let (archived, looked_at) = future::try_join(archive, alerts).await?;
-    broker.shutdown().await;
+    broker.shutdown().await?;
 
     let lines = fs::read_to_string(&file)?.lines().count();
     let raised: Vec<&String> = looked_at.iter().filter_map(|(id, is_raised)| is_raised.then_some(id)).collect();

@@ -72,6 +72,6 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let broker = KinesisBroker::new().connect().await?;
     let served = serve(&broker).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     served
 }

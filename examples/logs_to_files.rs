@@ -38,6 +38,6 @@ async fn main() -> anyhow::Result<()> {
     let logs = KinesisStream::reliable("logs").dead_letter("logs-dead").dead_letter_if_missing(1);
     let logs = broker.subscribe(archive.resume(logs.stop_after_rejections(100))).await?;
     let written = archive.write(logs.split_each(payload::cloudwatch_logs), files).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(written?)
 }

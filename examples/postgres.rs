@@ -44,6 +44,6 @@ async fn main() -> anyhow::Result<()> {
     let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
     let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
     let written = sink.write(orders.decode_each(payload::json).map_retrying(64, look_up), insert).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(written?)
 }

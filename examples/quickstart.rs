@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
         .process_chunks(async |rows| write(&rows).await)
         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
         .await;
-    broker.shutdown().await; // Stores the progress, also after an error.
+    broker.shutdown().await?; // Stores the progress, also after an error.
     consumed
 }
 

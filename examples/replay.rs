@@ -70,7 +70,7 @@ async fn run(Options { pause, mut kinesis }: Options) -> Result<(), Failure> {
     for ReadShard { shard, last, .. } in closer.close().await.read {
         println!("  {shard}: {}", last.map_or("nothing".to_owned(), |last| format!("up to {last}")));
     }
-    broker.shutdown().await;
+    broker.shutdown().await?;
 
     for (read, has_first, has_second) in [(&all, true, true), (&again, false, true), (&before, true, false)] {
         first.check_only(|_| has_first, read.keys(), &[Breach::Reordered])?;

@@ -115,7 +115,7 @@ async fn main() -> anyhow::Result<()> {
     let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
     let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
     let written = sink.write(orders.decode_each(payload::json), insert).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(written?)
 }
 

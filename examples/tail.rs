@@ -52,7 +52,7 @@ async fn run(mut options: Options) -> Result<(), Failure> {
         ended = printing => ended,
         ended = trickle(broker.publisher(), name, Duration::from_millis(100)), if options.demo => ended,
     };
-    broker.shutdown().await;
+    broker.shutdown().await?;
     match ended {
         Err(failure) if is_closed_pipe(&failure) => Ok(()),
         ended => ended,

@@ -598,24 +598,35 @@ impl ConnectedKinesisBroker {
     /// publishers and sinks return [`KinesisError::NotConnected`].
     ///
     /// This method then waits for the records that a [`PublishSink`](crate::PublishSink) has accepted, if the
-    /// connection has closed or the sink was dropped, for example by a failed `forward`. The wait ends with a warning
-    /// at the close deadline: 5 s after the longest drain, or after 25 s if there is no subscription.
+    /// connection has closed or the sink was dropped, for example by a failed `forward`. The wait ends at the close
+    /// deadline: 5 s after the longest drain, or after 25 s if there is no subscription.
     /// [`PublishSink::close`](crate::PublishSink::close) waits without that limit, and returns failures.
     ///
     /// ```no_run
-    /// # async fn example(broker: kinesis_stream::ConnectedKinesisBroker) {
-    /// for report in broker.shutdown().await {
+    /// # async fn example(broker: kinesis_stream::ConnectedKinesisBroker) -> Result<(), kinesis_stream::KinesisError> {
+    /// for report in broker.shutdown().await? {
     ///     println!("{report}");
     /// }
+    /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Errors
+    ///
+    /// The shutdown is complete in either case, and the log has every report.
+    ///
+    /// - [`KinesisError::Unpublished`] if a record that a `PublishSink` accepted was not stored, and no call has
+    ///   reported that. A relayed record does not count if it was nacked, or if the next start reads it again.
+    /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range, even if its
+    ///   pipeline has already returned that error. But if a step of the library has ended the job with another error,
+    ///   no `Incomplete` hides that.
     ///
     /// # Cancel safety
     ///
     /// Once the future has been polled, closing continues even if the future is dropped. If no other connected broker
     /// is left, the connection then closes immediately, so handlers can no longer publish.
-    pub async fn shutdown(self) -> Vec<CloseReport> {
-        let Membership::Joined(id) = self.membership else { return Vec::new() };
+    pub async fn shutdown(self) -> Result<Vec<CloseReport>, KinesisError> {
+        let Membership::Joined(id) = self.membership else { return Ok(Vec::new()) };
         let reports = self.connection.leave(id).await;
         #[cfg(feature = "cloudwatch-metrics")]
         OptionFuture::from(self.reporter.map(Reporter::shutdown)).await;

@@ -217,14 +217,15 @@ impl Connection {
     /// Closes the subscriptions of `broker`, and the connection too if no other broker is left. Then flushes the
     /// records that `PublishSink`s have accepted. Returns a report for each subscription, including subscriptions that
     /// closed earlier. This implements `ConnectedKinesisBroker::shutdown`.
-    pub(crate) async fn leave(&self, broker: BrokerId) -> Vec<CloseReport> {
+    pub(crate) async fn leave(&self, broker: BrokerId) -> Result<Vec<CloseReport>, KinesisError> {
         let started_at = Instant::now();
         let own = self.mark_leaving(broker);
         let remove_guard = RemoveBrokerOnDrop(self, broker);
         let reports = join_all(own.iter().map(|context| context.close())).await;
         drop(remove_guard);
-        self.sinks.flush_all(self.is_closed(), sinks::wait_for_deadline(&own, started_at)).await;
-        reports
+        self.sinks.flush_all(self.is_closed(), sinks::wait_for_deadline(&own, started_at)).await?;
+        own.iter().try_for_each(|context| context.outcome_at_shutdown())?;
+        Ok(reports)
     }
 
     /// Marks `broker` as leaving, so that it can register no more subscriptions, and returns its subscriptions.

@@ -373,12 +373,10 @@ pub enum KinesisError {
     /// The service no longer accepts a checkpoint's position, because the record is older than the retention period or
     /// belongs to another shard. Reading restarts at the oldest available record, and the records in between are lost.
     ///
-    /// With [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors), a
-    /// [bounded read](crate::KinesisStream::stop_at) without `start_at` yields this error last, and only if all its
-    /// records are settled.
+    /// A [bounded read](crate::KinesisStream::stop_at) processes the remaining records, and then fails with this error.
     #[error(
         "stream {stream}, shard {shard}: the checkpoint {checkpoint} no longer points to an available record; reading \
-         restarts at the oldest one"
+         restarts at the oldest one. Restore any expired records from their source, and raise the retention"
     )]
     #[non_exhaustive]
     CheckpointLost {
@@ -395,9 +393,12 @@ pub enum KinesisError {
     },
 
     /// A shard was removed from the stream before it was read to its end, because its records are older than the
-    /// retention period. The library releases its lease and reads its children. A bounded read yields this error last,
-    /// as with [`CheckpointLost`](Self::CheckpointLost).
-    #[error("stream {stream}, shard {shard} is gone before it was read to its end; its children start without it")]
+    /// retention period. The library releases its lease and reads its children. A bounded read fails with this error at
+    /// its end, as with [`CheckpointLost`](Self::CheckpointLost).
+    #[error(
+        "stream {stream}, shard {shard} is gone before it was read to its end; its children start without it. Restore \
+         its records from their source, and raise the retention"
+    )]
     #[non_exhaustive]
     ShardGone {
         /// The stream.
@@ -408,7 +409,10 @@ pub enum KinesisError {
 
     /// The stream was deleted and recreated under the same name. The library ignores the old stream's checkpoints, and
     /// reads the new stream from its oldest record.
-    #[error("stream {stream} was deleted and created again; the new one is read from its start")]
+    #[error(
+        "stream {stream} was deleted and created again; the new one is read from its start. Restore any unread records \
+         of the old one from their source"
+    )]
     #[non_exhaustive]
     StreamRecreated {
         /// The stream.
@@ -531,13 +535,41 @@ pub enum KinesisError {
         reason: Arc<str>,
     },
 
-    /// A [bounded read](crate::KinesisStream::stop_at) into a built-in sink or into
-    /// [`handle`](crate::DeliveryStreamExt::handle) ended with unfinished work. Nothing is lost: run it again.
-    #[error("the bounded read is incomplete; run it again ({report})")]
+    /// A [bounded read](crate::KinesisStream::stop_at) ended with work left, or a step after `take` left a failed
+    /// record behind. Nothing is lost. The message says why the job ended, and what to do before you run it again.
+    #[error("the job is incomplete: {} ({report})", report.advice())]
     #[non_exhaustive]
     Incomplete {
         /// The close report, which lists the unfinished work.
         report: Arc<CloseReport>,
+    },
+
+    /// A [bounded read](crate::KinesisStream::stop_at) wrote dead letters, and acknowledged no record apart from
+    /// skipped ones. The next run continues after these records.
+    #[error(
+        "every record of the job became a dead letter: look for a changed schema or a mistake in the program, and then \
+         redrive the dead letters ({report})"
+    )]
+    #[non_exhaustive]
+    NothingSucceeded {
+        /// The close report, which has the number of dead letters.
+        report: Arc<CloseReport>,
+    },
+
+    /// A [`PublishSink`](crate::PublishSink) accepted records that were not stored, and no other call has returned
+    /// their failure. Only [`shutdown`](crate::ConnectedKinesisBroker::shutdown) returns this error.
+    #[error(
+        "stream {stream}: {records} records that a sink had accepted were not published; publish them again. To wait \
+         for records and get their failures, `close` the sink before `shutdown`"
+    )]
+    #[non_exhaustive]
+    Unpublished {
+        /// The stream. If several streams have lost records, the log names the others.
+        stream: Arc<str>,
+        /// The number of records. Some of them may be in the stream, if only the response is missing.
+        records: u64,
+        /// The first failure. `None` if the records were still being sent or retried at the deadline of the shutdown.
+        source: Option<Arc<Self>>,
     },
 }
 
@@ -578,7 +610,8 @@ pub enum ErrorClass {
     Transient,
     /// The library skipped records that the service no longer retains, and continues reading. The error is logged at
     /// ERROR, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors). The stream yields it only
-    /// with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
+    /// with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors), or as the last item of a
+    /// [bounded read](crate::KinesisStream::stop_at).
     Loss,
     /// The failure needs an operator, and has persisted for the subscription's
     /// [`patience`](crate::KinesisStream::patience). The library keeps retrying.
@@ -634,6 +667,8 @@ impl KinesisError {
             | Self::DuplicateOwner { .. }
             | Self::Interrupted { .. }
             | Self::Incomplete { .. }
+            | Self::NothingSucceeded { .. }
+            | Self::Unpublished { .. }
             | Self::StreamGone { .. } => ErrorClass::Fatal,
         }
     }
@@ -641,12 +676,6 @@ impl KinesisError {
     /// Returns whether the library handles this error itself, so that a pipeline can ignore it and continue.
     pub(crate) fn is_handled(&self) -> bool {
         matches!(self.class(), ErrorClass::Transient | ErrorClass::Loss)
-    }
-
-    /// Returns [`Self::Incomplete`] if the close report of a bounded read shows that the read did not reach its stop
-    /// position, or left shards unfinished (B6).
-    pub(crate) fn check_complete(report: Arc<CloseReport>) -> Result<(), Self> {
-        if report.reached_stop && report.unfinished.is_empty() { Ok(()) } else { Err(Self::Incomplete { report }) }
     }
 
     /// Converts the failure of a stream-level call, as opposed to a shard read, into the variant that matches its kind.

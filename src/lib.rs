@@ -26,7 +26,7 @@
 //!         }
 //!         batch.ack();
 //!     }
-//!     broker.shutdown().await;
+//!     broker.shutdown().await?;
 //!     Ok(())
 //! }
 //! ```
@@ -65,7 +65,7 @@
 //!         .process_chunks(async |rows| write(&rows).await)
 //!         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
 //!         .await;
-//!     broker.shutdown().await; // Stores the progress, also after an error.
+//!     broker.shutdown().await?; // Stores the progress, also after an error.
 //!     consumed
 //! }
 //!
@@ -320,7 +320,7 @@ pub use crate::{
         stats_handle::StatsHandle,
     },
     types::{
-        close_report::{CloseReport, OpenShard, ReadShard},
+        close_report::{CloseReport, OpenShard, PeerShard, ReadShard},
         commit::Commit,
         extended_sequence_number::ExtendedSequenceNumber,
         id::{SequenceNumber, ShardId},
@@ -360,6 +360,9 @@ mod manual {
 
     #[doc = include_str!("../docs/fan-out.md")]
     struct FanOutPage;
+
+    #[doc = include_str!("../docs/jobs.md")]
+    struct Jobs;
 
     #[doc = include_str!("../docs/lease-stores.md")]
     struct LeaseStores;

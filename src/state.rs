@@ -5,6 +5,7 @@
 //!   [`pauses`], and cached information about the [`service`].
 //! - A [`shard`] holds its lease, its [`page`] and the [`progress`] of its deliveries, behind one lock.
 //! - [`failures`] decides what happens after a nack, and the [`watchdog`] detects stalled shards.
+//! - [`job`] decides whether a bounded read has succeeded.
 //! - [`waiting_shards`] notifies the steps that fill chunks when a shard is blocked on records that they may hold.
 //! - [`sink_calls`] applies a timeout to the calls to a sink that stores positions.
 //! - [`snapshot`] collects the statistics, [`traces`] creates spans, and [`verdicts`] records outcomes for consumer
@@ -14,6 +15,7 @@ pub(crate) mod context;
 pub(crate) mod failures;
 #[cfg(test)]
 mod interleavings;
+pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod page;
 pub(crate) mod pauses;

@@ -20,6 +20,7 @@ mod close_on;
 mod coop_yield;
 pub(crate) mod descriptor;
 mod final_settle_wait;
+mod job_start;
 mod merge;
 pub(crate) mod pause;
 mod prober;

@@ -10,7 +10,7 @@ use crate::{
     cli_error::CliError,
     lineage::Shard,
     output, shard_name,
-    stream_client::{StreamClient, arrived_at, is_position_rejected},
+    stream_client::{StreamClient, StreamInfo, arrived_at, is_position_rejected},
 };
 
 pub(crate) const POSITION_SYNTAX: &str = "horizon, latest, a time such as 2026-02-01T12:00Z or in Unix seconds or \
@@ -88,6 +88,22 @@ impl PositionArg {
 
     fn new(position: KinesisPosition, kind: PositionArgKind) -> Self {
         Self { position, kind, assumed_utc: None, input: None }
+    }
+
+    /// Returns this position as the start of a read that shows whatever is left. If it is older than the retention,
+    /// which the library would refuse in a bounded read, prints a note and returns the oldest record instead.
+    pub(crate) fn start_within_retention(&self, stream: StreamInfo) -> KinesisPosition {
+        let now = stream.clock.now_upper_bound();
+        let from = self.millis(now).filter(|_| self.position != KinesisPosition::horizon());
+        match from.map(|from| from.max(stream.created.unwrap_or(0))).zip(stream.retention_hours) {
+            Some((from, hours)) if now - from > i64::from(hours) * 3_600_000 => {
+                output::print_stderr(&format!(
+                    "note: --from is older than the retention of {hours} h, so its first records have expired"
+                ));
+                KinesisPosition::horizon()
+            }
+            _ => self.position.clone(),
+        }
     }
 
     pub(crate) fn is_record(&self) -> bool {

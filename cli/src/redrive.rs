@@ -150,12 +150,14 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     let letters = KinesisStream::reliable(name).consumer("redrive").ack_on_drop().yield_handled_errors();
     // A position that names a record leaves the other shards without a start.
     let letters = letters.initial_position(KinesisPosition::latest());
-    let letters = letters.start_at(options.from.position.clone()).stop_at(options.until.position.clone());
+    let letters =
+        letters.start_at(options.from.start_within_retention(description)).stop_at(options.until.position.clone());
     let publisher = options.apply.then(|| RedrivePublisher::new(broker.publisher()));
     let run = RedriveRun::new(options, description, publish_log, publisher, Fetcher::new(access));
     let read = process_letters(broker.subscribe(letters).await?, &run).await;
     let (stats, ended) = run.finish();
-    broker.shutdown().await;
+    // `read` and `ended` say why the read was cut short, if it was.
+    _ = broker.shutdown().await;
     stats.warn_if_no_consumer_matches(&options.filter.given_up_by);
     let ended = read.and(ended);
     if ended.is_err() && stats.is_empty() {

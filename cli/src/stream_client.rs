@@ -60,6 +60,7 @@ pub(crate) struct StreamInfo {
     /// The stream's creation time, in Unix milliseconds.
     pub(crate) created: Option<i64>,
     pub(crate) clock: ServiceClock,
+    pub(crate) retention_hours: Option<i32>,
     /// Whether the record distribution strategy is `AUTO`, so that partition keys do not select the shard.
     pub(crate) ignores_keys: bool,
 }
@@ -113,10 +114,12 @@ impl StreamClient {
         let response = response.with_context(|| format!("cannot describe the stream {}", self.name))?;
         let summary = response.stream_description_summary;
         let created = summary.as_ref().and_then(|it| to_unix_millis(it.stream_creation_timestamp));
+        let retention_hours = summary.as_ref().map(|it| it.retention_period_hours).filter(|hours| *hours > 0);
         let strategy = summary.and_then(|it| it.record_distribution_strategy);
         let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
         let reported_millis = date.get().unwrap_or_else(|| Timestamp::now().as_millisecond());
-        Ok(StreamInfo { created, clock: ServiceClock { reported_millis, received_at: Instant::now() }, ignores_keys })
+        let clock = ServiceClock { reported_millis, received_at: Instant::now() };
+        Ok(StreamInfo { created, clock, retention_hours, ignores_keys })
     }
 
     /// Fails if the stream does not exist or cannot be reached. A denied call counts as success, because a producer may

@@ -127,8 +127,10 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
     }
     let (name, leases, client) = (access.stream_name()?, MemoryLeaseStore::new(), access.stream().await?);
     let needs_clock = options.from.is_some() || options.until.is_some();
-    let now = if needs_clock { client.describe().await?.clock.now_upper_bound() } else { 0 };
+    let description = if needs_clock { Some(client.describe().await?) } else { None };
+    let now = description.map_or(0, |description| description.clock.now_upper_bound());
     let (from, until) = options.range(now)?;
+    let start = description.map_or_else(|| from.position.clone(), |it| from.start_within_retention(it));
     let ends = || iter::once(&from).chain(&until);
     ends().for_each(PositionArg::warn_if_assumed_utc);
     if ends().any(PositionArg::is_record) || !options.shard.is_empty() {
@@ -142,7 +144,7 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
             );
         }
         if !options.shard.is_empty() {
-            let rows = selection::lease_edits(name, &shards, &options.shard, &from.position, client.describe().await?)?;
+            let rows = selection::lease_edits(name, &shards, &options.shard, &start, client.describe().await?)?;
             crate::edit::apply(&leases, &rows, false).await?;
         }
     }
@@ -150,7 +152,7 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
     // A position that names a record leaves the other shards without a start.
     stream = stream.initial_position(KinesisPosition::latest());
     if options.shard.is_empty() {
-        stream = stream.start_at(from.position.clone());
+        stream = stream.start_at(start);
     }
     if let Some(until) = until {
         stream = stream.stop_at(until.position);
@@ -167,7 +169,8 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
         output::print_stderr(&format!("note: {status}; for those that are stored, add --from horizon or --from 1h"));
     }
     let printed = print_all(records, &options, json).await;
-    broker.shutdown().await;
+    // `--limit` and Ctrl-C end a range early, which is no failure here.
+    _ = broker.shutdown().await;
     printed
 }
 
@@ -176,7 +179,10 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
 async fn print_all(mut records: Subscription, options: &TailOptions, json: bool) -> Result<()> {
     let mut remaining = options.limit.unwrap_or(usize::MAX);
     while remaining > 0 {
-        let Some(delivery) = records.try_next().await? else { return Ok(()) };
+        let delivery = match records.next().await {
+            None | Some(Err(KinesisError::Incomplete { .. })) => return Ok(()),
+            Some(item) => item?,
+        };
         // This drops the rest of the delivery, which acknowledges it because of `ack_on_drop`.
         if let Some((record, content)) = options.select(delivery.into_parts().0, json) {
             options.print(&record, &content, json).inspect_err(|_| log::suppress_unread_warnings())?;

@@ -82,6 +82,6 @@ pub(crate) async fn run(work: Work) -> Result<(), Failure> {
         }
         _ => archive(&broker, logs, target, Files::new(JsonLines::gzip)).await,
     };
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(archived?)
 }

@@ -76,7 +76,7 @@ async fn consume(kinesis: &Kinesis, db: &Path, inserted: impl Fn(usize)) -> Resu
             return Err(error.into());
         }
     }
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(())
 }
 
@@ -90,7 +90,7 @@ async fn run(options: Options) -> Result<(), Failure> {
     let db = db.unwrap_or_else(|| scratch.file("earthquakes.sqlite"));
     let broker = kinesis.broker().connect().await?;
     let published = Published::new(&broker, kinesis.stream(), earthquakes::by_network()).await?;
-    broker.shutdown().await;
+    broker.shutdown().await?;
 
     let kills = match kill_after {
         Some(after) => consume_with_kills(&kinesis, &db, after.get()).await?,

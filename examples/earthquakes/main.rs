@@ -100,7 +100,7 @@ async fn run(options: Options) -> Result<(), Failure> {
         Some(owner) => consume(&Journal::printed(owner)).await,
         None => checks.with_restarts(restart_after, consume).await,
     };
-    broker.shutdown().await;
+    broker.shutdown().await?;
     consumed
 }
 
@@ -114,6 +114,6 @@ async fn publish(kinesis: &Kinesis, run: &str) -> Result<(), Failure> {
     let records: Vec<Outgoing> = earthquakes::by_network().map(record).collect();
     let stored: Vec<_> = stream::iter(records).map(|record| sink.publish(record)).buffered(1_000).try_collect().await?;
     println!("{} records published", stored.len());
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(())
 }

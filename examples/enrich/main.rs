@@ -112,7 +112,7 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
     clean(&closer.close().await)?;
     let letters = KinesisStream::reliable(dead_letter).stop_at_tip();
     let mut dead = read_dead_letters(broker.subscribe(letters).await?).await?;
-    broker.shutdown().await;
+    broker.shutdown().await?;
 
     let (rows, towns): (Vec<String>, HashSet<String>) = table.lock().await.drain(..).unzip();
     println!("{} records published", published.ids().len());

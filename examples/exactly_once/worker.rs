@@ -52,7 +52,7 @@ pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
         });
         writing.await
     };
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(written?)
 }
 

@@ -75,7 +75,7 @@ async fn redrive(
     let letters = broker.subscribe(letters).await?;
     let publisher = publish.then(|| broker.publisher());
     let summary = letters::pass(letters, filter, publisher.as_ref()).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     summary
 }
 

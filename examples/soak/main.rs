@@ -63,7 +63,7 @@ async fn run(options: Options) -> Result<(), Failure> {
     let measured = soak.measure(&broker.publisher(), stats, reshard_on, options.picture.as_deref()).await;
     let report = closer.close().await;
     consumer.await??;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     measured.and(clean(&report))
 }
 

@@ -41,7 +41,7 @@ async fn main() -> anyhow::Result<()> {
     let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").stop_at_tip();
     let orders = broker.subscribe(sink.resume(orders)).await?;
     let written = sink.write(orders.decode_each(payload::json), add).await;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     written?;
 
     let connection = connection.lock().await;

@@ -9,6 +9,6 @@ async fn main() -> anyhow::Result<()> {
         println!("{} {}", order.shard(), String::from_utf8_lossy(order.payload()));
         order.ack();
     }
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(())
 }

@@ -71,6 +71,7 @@ async fn run(mut options: Options, owner: &str, journal: &Journal) -> Result<Vec
     };
     let reports = broker.shutdown().await;
     ended?;
+    let reports = reports?;
     for report in &reports {
         journal.closed(report);
     }

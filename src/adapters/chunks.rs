@@ -31,6 +31,7 @@ use self::{
 };
 use crate::{
     delivery::step::{FlushRequests, StepInput, StepRole, poll_scope},
+    error::KinesisError,
     util::yielding::YieldPoint,
 };
 
@@ -189,7 +190,7 @@ impl<S, T> ChunksTimeout<S, T> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: Future<Output = ()>,
     {
-        let buffer = ChunkBuffer::new(StepRole::ForEachChunk, self.chunk, None, self.ended);
+        let buffer = ChunkBuffer::new(StepInput::new(StepRole::ForEachChunk), self.chunk, None, self.ended);
         ForEachChunk { calls: ChunkCalls::new(self.source, buffer), f }
     }
 }
@@ -304,9 +305,9 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///   `tokio::sync::Mutex`, and let `f` borrow the mutex.
     /// - **Backpressure:** once the next chunk is full, the subscription stops delivering, and only the lookups that
     ///   have already started continue. A channel cannot be held back, so up to 10,000 further items are taken from it.
-    /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, so give
-    ///   your writes a timeout. `drain_timeout` has to cover three writes, or the records of the last chunks are
-    ///   delivered again.
+    /// - **A close or a hand-over** flushes the open chunk, except through a channel. Neither cancels a call, except
+    ///   in a bounded read, so give your writes a timeout. `drain_timeout` has to cover three writes, or the records of
+    ///   the last chunks are delivered again.
     ///
     /// # Errors
     ///
@@ -315,6 +316,8 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// On an error from the source, the subscription stops delivering. `f` is still called for the items that preceded
     /// the error, and can still commit them. Then the error is returned. If one of these calls fails, its error is
     /// returned instead.
+    ///
+    /// A [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range returns its error at the end.
     ///
     /// Items that are not passed to `f` are never acknowledged. But under
     /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a `?` in `f` drops the chunk that `f` owns, and so
@@ -334,15 +337,22 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     where
         F: FnMut(Vec<T>) -> Fut,
         Fut: TryFuture<Ok = (), Error = E>,
+        S: Stream,
+        E: From<KinesisError>,
     {
         let (source, buffer) = self.into_buffer(StepRole::ForEachChunk);
         TryForEachChunk { calls: ChunkCalls::new(source, buffer), f }
     }
 
     /// Splits the adapter into its source and a buffer with the items collected so far, for a step that makes a call
-    /// for each chunk.
-    pub(super) fn into_buffer(self, role: StepRole) -> (S, ChunkBuffer<T, E>) {
-        (self.source, ChunkBuffer::new(role, self.chunk, self.error, self.ended))
+    /// for each chunk, and returns the outcome of a job.
+    pub(super) fn into_buffer(self, role: StepRole) -> (S, ChunkBuffer<T, E>)
+    where
+        S: Stream,
+    {
+        let mut input = StepInput::new(role).reporting_outcome();
+        input.set_length(self.source.size_hint().1);
+        (self.source, ChunkBuffer::new(input, self.chunk, self.error, self.ended))
     }
 }
 

@@ -19,13 +19,18 @@ mod slots;
 pub(super) mod waiting;
 
 use std::{
+    future::poll_fn,
+    mem,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
-use futures::{Stream, StreamExt, stream::FuturesUnordered};
+use futures::{FutureExt, Stream, StreamExt, stream::FuturesUnordered};
 use pin_project::pin_project;
-use tokio::time::{Duration, Instant};
+use tokio::{
+    task::unconstrained,
+    time::{Duration, Instant},
+};
 
 use self::{
     key_order::{KeyOrder, QueueBy, SplitPartsState},
@@ -60,6 +65,8 @@ pub(super) struct KeyedExecutor<T, Fut> {
     slots: Slots<SlotWaiter<T>>,
     frontiers: StartFrontiers,
     pub(super) input: StepInput,
+    /// Whether the drain of a close has just ended the step before its source had ended.
+    has_abandoned_source: bool,
     /// The caller must poll this before each [`poll_finished`](Self::poll_finished).
     pub(super) yield_point: YieldPoint,
     /// When to next check the conditions that have no waker. See [`needs_recheck_timer`](Self::needs_recheck_timer).
@@ -123,6 +130,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             slots: Slots::new(n.max(1), input.stopped_shards().clone()),
             frontiers: StartFrontiers::default(),
             input,
+            has_abandoned_source: false,
             yield_point: if role == StepRole::Handle { YieldPoint::within_poll() } else { YieldPoint::between_items() },
             recheck_at: None,
             timer: Timer::default(),
@@ -250,7 +258,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     {
         // 1. Check the close deadline first, because a future that blocks its thread would delay the close (L9).
         if !self.running.is_empty() && self.input.is_drain_expired() {
-            return self.poll_drain_expired(cx).map(|()| None);
+            ready!(self.poll_drain_expired(cx));
+            return Poll::Ready(self.take_job_error(&mut poll_source, cx).map(Err));
         }
         let is_held_back = poll_scope::poll_held_back(cx);
         if self.keys.has_queues() {
@@ -279,7 +288,8 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
                 ready!(self.poll_recheck(cx));
                 has_input = !self.input.has_ended;
             } else {
-                return self.poll_idle(is_held_back, cx).map(|()| None);
+                ready!(self.poll_idle(is_held_back, cx));
+                return Poll::Ready(self.take_job_error(&mut poll_source, cx).map(Err));
             }
         }
     }
@@ -498,8 +508,31 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// step has ended (L9).
     fn poll_drain_expired(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.input.poll_drain_expired(!self.running.is_empty(), cx));
+        self.has_abandoned_source = !self.input.has_ended;
         self.cancel();
         Poll::Ready(())
+    }
+
+    /// Returns the last item of a failed bounded read, which a step that was cancelled has not received yet. Without
+    /// it, the loop that reads this step would end with `Ok`. Does not wait, because an upstream step may hang.
+    #[cold]
+    fn take_job_error<E>(
+        &mut self,
+        poll_source: &mut impl FnMut(Option<&mut Resequencer<T>>, &mut Context<'_>) -> DeliveryPoll<T, E>,
+        cx: &mut Context<'_>,
+    ) -> Option<E> {
+        if !mem::take(&mut self.has_abandoned_source) || !self.input.has_unreported_outcome() {
+            return None;
+        }
+        // The task's budget must not make the source pending, because there is no second poll.
+        let mut next = unconstrained(poll_fn(|cx| poll_source(None, cx)));
+        loop {
+            match next.poll_unpin(cx) {
+                Poll::Ready(Some(Ok(delivery))) => nack_unstarted(delivery),
+                Poll::Ready(Some(Err(error))) => return Some(error),
+                Poll::Ready(None) | Poll::Pending => return None,
+            }
+        }
     }
 
     /// Drops all running futures, nacks the waiting deliveries, and marks the input as ended. Called when the step

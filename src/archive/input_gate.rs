@@ -27,7 +27,11 @@ pub(crate) struct SinkInputGate<T> {
 
 impl<T> SinkInputGate<T> {
     pub(crate) fn new() -> Self {
-        Self { waiting: BTreeMap::new(), received_while_full: 0, input: StepInput::new(StepRole::Worker) }
+        Self {
+            waiting: BTreeMap::new(),
+            received_while_full: 0,
+            input: StepInput::new(StepRole::Worker).reporting_outcome(),
+        }
     }
 
     /// Polls for the archive's next item from a shard that is not stopped, and buffers the items of stopped shards.

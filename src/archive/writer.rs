@@ -28,7 +28,6 @@ use crate::{
     config::position_sink::{BuiltInSink, PositionSink},
     delivery::{Delivery, step::ShardHandle},
     error::{KinesisError, chain::ErrorChain},
-    position::resume::SinkKey,
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
 };
@@ -132,7 +131,7 @@ impl Archive {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
             ready(item.map_err(|failure| error = Some(failure)).ok().map(Ok))
         });
-        {
+        let mut input = {
             let mut items = pin!(Resequence::new(items, true));
             let gate = Mutex::new(SinkInputGate::new());
             let queued = QueuedCommits::default();
@@ -160,16 +159,15 @@ impl Archive {
                 input.record_busy_since(poll_started_at);
                 input.poll_drain_expired(committer.has_unfinished(), cx).map(Ok)
             });
-            committed_or_overdue.await?;
-        }
+            let committed = committed_or_overdue.await;
+            let mut input = lock(&gate).input.take();
+            lock(&new_source).take().inspect(|shard| input.on_item(shard));
+            input.end_with(committed)?;
+            input
+        };
+        input.end_with(error.map_or(Ok(()), Err))?;
         // The item stream has been dropped at this point, so a bounded read that the user cut short has ended.
-        let read = source.and_then(|source| {
-            let SinkKey { consumer, stream, .. } = source.sink_key();
-            self.sink.take_bounded_read(&[consumer, stream])
-        });
-        let completion = self.sink.completion(Vec::from_iter(read));
-        error.map_or(Ok(()), Err)?;
-        Ok(completion.await?)
+        Ok(poll_fn(|cx| input.poll_job_outcome(cx)).await?)
     }
 
     /// Fails if `resume` was called with two different streams, because an archive holds only one stream.

@@ -2,17 +2,12 @@
 //! subscriptions.
 
 use std::{
-    collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
-
-use futures::future::BoxFuture;
-
-use crate::{types::close_report::CloseReport, util::mutex::lock};
 
 /// The kind of sink that stores a subscription's positions.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,12 +20,6 @@ pub(crate) enum PositionSink {
     /// A built-in sink. The pipeline's other sinks need no positions.
     BuiltIn(BuiltInSink),
 }
-
-/// Returns a future for the close report of a bounded read, or `None` while the read is still running.
-pub(crate) type FinalReportFn = Box<dyn Fn() -> Option<BoxFuture<'static, Arc<CloseReport>>> + Send>;
-
-/// The consumer name and the stream, which together identify a read.
-pub(crate) type ReadKey = [Arc<str>; 2];
 
 /// The number of bytes that an archive holds in memory, and its limit, for the statistics.
 #[derive(Debug, Default)]
@@ -47,55 +36,15 @@ impl SinkMemory {
     }
 }
 
-/// A handle that links a built-in sink to its subscriptions, even if no delivery reaches the sink. Clones compare
-/// equal.
+/// Identifies a built-in sink in the settings of its subscriptions. Clones compare equal.
 #[derive(Clone, Default)]
 pub(crate) struct BuiltInSink {
-    /// The bounded reads that no `write` call has taken yet.
-    bounded_reads: Arc<Mutex<BTreeMap<ReadKey, FinalReportFn>>>,
     pub(crate) memory: Arc<SinkMemory>,
-}
-
-impl BuiltInSink {
-    /// Links a new subscription to this built-in sink, replacing any earlier subscription for the consumer and stream
-    /// in `key`. `report` is `Some` for a bounded read, and is kept so that the sink's `write` can later check that the
-    /// read completed. `None` only removes the earlier entry.
-    pub(crate) fn attach(&self, key: ReadKey, report: Option<FinalReportFn>) {
-        match report {
-            Some(report) => drop(lock(&self.bounded_reads).insert(key, report)),
-            None => drop(self.take_bounded_read(&key)),
-        }
-    }
-
-    /// Removes and returns the bounded read for `key`, on behalf of the `write` call that receives its items.
-    pub(crate) fn take_bounded_read(&self, key: &ReadKey) -> Option<FinalReportFn> {
-        lock(&self.bounded_reads).remove(key)
-    }
-
-    /// Returns a future that fails with `Incomplete` if a bounded read has ended with work left. A built-in sink awaits
-    /// it when its input has ended, so that `write` does not report success for a partial read.
-    ///
-    /// This checks the reads in `taken`, and the reads that no `write` has taken because they delivered no item to the
-    /// sink. Reads that are still running are ignored.
-    pub(crate) fn completion(
-        &self,
-        taken: Vec<FinalReportFn>,
-    ) -> impl Future<Output = Result<(), crate::error::KinesisError>> + use<> {
-        let mut reads = lock(&self.bounded_reads);
-        let ended = reads.extract_if(.., |_, report| report().is_some()).map(|(_, report)| report);
-        let reports: Vec<_> = taken.into_iter().chain(ended).filter_map(|report| report()).collect();
-        async move {
-            for report in reports {
-                crate::error::KinesisError::check_complete(report.await)?;
-            }
-            Ok(())
-        }
-    }
 }
 
 impl PartialEq for BuiltInSink {
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.bounded_reads, &other.bounded_reads)
+        Arc::ptr_eq(&self.memory, &other.memory)
     }
 }
 

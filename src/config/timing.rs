@@ -3,6 +3,12 @@
 
 use std::time::Duration;
 
+// Expiry (R6, H7)
+
+/// How far the start of a bounded read, or the stop of its previous run, may lie before the oldest retained time
+/// without counting as expired. A daily job on a retention of one day always starts a little late.
+pub(crate) const RETENTION_GRACE: Duration = Duration::from_mins(10);
+
 // The watchdog (L10)
 
 /// How often the watchdog checks every shard.

@@ -1,7 +1,8 @@
 //! Tracks the `PublishSink`s of a connection, so that a shutdown can send the records that they have accepted (L7).
 
 use std::{
-    fmt,
+    collections::BTreeMap,
+    fmt, mem,
     pin::Pin,
     sync::{Arc, Mutex, Weak},
 };
@@ -14,6 +15,7 @@ use tokio::{
 
 use crate::{
     config::timing::{CLOSE_LIMIT, CLOSE_MARGIN, DEFAULT_DRAIN_TIMEOUT},
+    error::KinesisError,
     state::context::SubscriptionContext,
     util::mutex::lock,
 };
@@ -29,18 +31,27 @@ pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
     /// Sends the records accepted so far, and waits until each is stored or has failed.
     fn send_all(&self) -> FlushFuture<'_>;
 
-    /// Logs the records that are still unsent, if there are any.
-    fn log_unsent(&self);
+    /// Logs the records that are still unsent, and [counts](SinkRegistry::count_lost) those that are lost if the
+    /// program exits now.
+    fn report_unsent(&self);
+
+    /// Counts the failures that no handle has returned yet as lost. A later call of a handle still returns them.
+    fn count_failures(&self);
 }
 
-/// Weak references to the `PublishSink`s of a connection, for flushing them at shutdown.
+/// The `PublishSink`s of a connection, and the records that they have lost.
 #[derive(Debug, Default)]
-pub(crate) struct SinkRegistry(Mutex<Vec<Weak<dyn FlushOnShutdown>>>);
+pub(crate) struct SinkRegistry {
+    sinks: Mutex<Vec<Weak<dyn FlushOnShutdown>>>,
+    /// By stream, the number of accepted records that were not stored and that no call has reported, and the first
+    /// failure among them.
+    lost: Mutex<BTreeMap<Arc<str>, (u64, Option<KinesisError>)>>,
+}
 
 impl SinkRegistry {
     /// Registers a sink for flushing at shutdown, without keeping it alive.
     pub(crate) fn add(&self, sink: &Arc<impl FlushOnShutdown + 'static>) {
-        let mut sinks = lock(&self.0);
+        let mut sinks = lock(&self.sinks);
         // Prune dead entries only when the `Vec` would grow, so that creating a sink per request stays cheap.
         if sinks.len() == sinks.capacity() {
             sinks.retain(|known| known.strong_count() > 0);
@@ -49,24 +60,43 @@ impl SinkRegistry {
         sinks.push(sink);
     }
 
-    /// Sends the records that the sinks have accepted, and logs any that are still unsent when `deadline` completes.
+    /// Records that no call will report the loss of these `records`, so that the next shutdown does.
+    pub(crate) fn count_lost(&self, stream: &Arc<str>, records: u64, cause: Option<&KinesisError>) {
+        let mut lost = lock(&self.lost);
+        let (count, first_cause) = lost.entry(Arc::clone(stream)).or_default();
+        *count += records;
+        if first_cause.is_none() {
+            *first_cause = cause.cloned();
+        }
+    }
+
+    /// Sends the records that the sinks have accepted, until `deadline` completes. Fails if any record is unsent by
+    /// then, or has failed without any call reporting that.
     ///
     /// `is_closed` says whether the connection has closed. If it has not, only dropped sinks are flushed, and sinks
     /// that are still in use are left to the broker that closes the connection.
-    pub(super) async fn flush_all(&self, is_closed: bool, deadline: impl Future<Output = ()> + Send) {
-        let mut sinks: Vec<Arc<dyn FlushOnShutdown>> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+    pub(super) async fn flush_all(
+        &self,
+        is_closed: bool,
+        deadline: impl Future<Output = ()> + Send,
+    ) -> Result<(), KinesisError> {
+        let mut sinks: Vec<Arc<dyn FlushOnShutdown>> = lock(&self.sinks).iter().filter_map(Weak::upgrade).collect();
         sinks.retain(|sink| is_closed || sink.is_dropped());
         let sends: Vec<_> = sinks.iter().map(|sink| sink.send_all()).collect();
         select! {
             biased;
-            _ = join_all(sends) => return,
-            () = deadline => {}
+            _ = join_all(sends) => {}
+            () = deadline => {
+                sinks.iter().for_each(|sink| sink.report_unsent());
+                // Unregister these sinks, or the shutdown of the next clone would wait for them again.
+                lock(&self.sinks).retain(|known| !sinks.iter().any(|sink| known.ptr_eq(&Arc::downgrade(sink))));
+            }
         }
-        for sink in &sinks {
-            sink.log_unsent();
-        }
-        // Unregister these sinks, or the shutdown of the next clone would wait for them again.
-        lock(&self.0).retain(|known| !sinks.iter().any(|sink| known.ptr_eq(&Arc::downgrade(sink))));
+        sinks.iter().for_each(|sink| sink.count_failures());
+        let first = mem::take(&mut *lock(&self.lost)).pop_first();
+        first.map_or(Ok(()), |(stream, (records, cause))| {
+            Err(KinesisError::Unpublished { stream, records, source: cause.map(Arc::new) })
+        })
     }
 }
 

@@ -105,8 +105,9 @@ pub(crate) fn start(
     let span = tracing::error_span!("coordinator", %stream, %consumer);
     let (identity, mut settings) = (SubscriptionIdentity { consumer, stream, owner }, context.settings.clone());
     settings.balance_by_throughput &= context.store.keeps_weights();
+    let planner_start = start_info.planner_start(plan, context.stop_point.get().cloned());
     let coordinator = Coordinator {
-        planner: Planner::new(identity, settings, start_info.planner_start(plan), Instant::now()),
+        planner: Planner::new(identity, settings, planner_start, Instant::now()),
         opener: ShardOpener::new(Arc::clone(&context), Arc::clone(&shards), pages_sender),
         context,
         shards,
@@ -197,6 +198,7 @@ impl Coordinator {
             is_read_probe_due: health.is_read_probe_due(now),
             other_streams: LeaseShares::new(),
             schedule_origin: siblings.interval_origin(),
+            service_time: self.context.service_clock.lower_bound(now),
             failures: self
                 .context
                 .ongoing_failures()
@@ -282,6 +284,11 @@ impl Coordinator {
             }
             PlannerAction::ClearFailure(work) => context.on_work_succeeded(work),
             PlannerAction::SetAllRead(is_all_read) => context.events.set_finishing(is_all_read),
+            PlannerAction::SetRangeProgress(progress) => {
+                if mem::replace(&mut *lock(&context.job.progress), progress.clone()) != progress {
+                    context.events.wake();
+                }
+            }
             PlannerAction::CompleteSeek(result) => self.reply(result),
             PlannerAction::EndPass => self.handle_input(PlannerInput::PassEnded),
             PlannerAction::ApplyStartDecision(decision) => self.apply_start_decision(decision).await,

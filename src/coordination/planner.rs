@@ -21,6 +21,7 @@
 //! - [`unreadable`], [`name_collision`] and [`unowned`]: when to report shards that no instance reads.
 //! - [`schedule`] and [`pass_limiter`]: when to list the shards, and how soon a requested pass may start.
 //! - [`activity`]: whether a cheaper, eventually consistent read is enough.
+//! - [`peer_wait`]: how long a bounded read waits for other instances.
 //! - [`start_decision`]: whether `subscribe` returns, waits or fails.
 
 use std::{
@@ -41,6 +42,7 @@ use self::{
     pass::{PassInfo, PassState},
     pass_context::PlannerState,
     pass_limiter::PassRateLimiter,
+    peer_wait::PeerWait,
     rebalancer::Rebalancer,
     resets::{PendingResets, RESET_TIMEOUT},
     schedule::ListingSchedule,
@@ -55,7 +57,7 @@ use crate::{
     coordination::{lineage::ShardReadiness, shard_list::LookupResult},
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Leases, is_same_stream},
-    position::start::ResolvedStart,
+    position::{start::ResolvedStart, stop::StopPoint},
     state::{context::SubscriptionIdentity, service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
 };
@@ -68,6 +70,7 @@ mod ownership;
 mod pass;
 mod pass_context;
 mod pass_limiter;
+mod peer_wait;
 mod rebalancer;
 mod removed;
 mod resets;
@@ -114,6 +117,8 @@ pub(crate) struct PlannerStart {
     pub(crate) created: Option<i64>,
     pub(crate) initial: ResolvedStart,
     pub(crate) forced: Option<ResolvedStart>,
+    /// The stop of a bounded read, and the service's time at its start, in Unix milliseconds.
+    pub(crate) stop: Option<(StopPoint, i64)>,
 }
 
 /// The state machine that decides which shards this instance opens, requests and hands over.
@@ -134,6 +139,8 @@ pub(crate) struct Planner {
     /// How many shards this instance had read to their end, as of the last input.
     locally_ended_count: usize,
     rebalancer: Rebalancer,
+    /// `None` unless this is a bounded read.
+    peer_wait: Option<PeerWait>,
     activity: FleetActivity,
     newer_stream: NewerStreamCheck,
     resets: PendingResets,
@@ -157,6 +164,7 @@ impl Planner {
             has_requested: false,
             locally_ended_count: 0,
             rebalancer: Rebalancer::default(),
+            peer_wait: starts.stop.map(|(stop, started_at)| PeerWait::new(stop, started_at)),
             activity: FleetActivity::default(),
             newer_stream: NewerStreamCheck::default(),
             resets: PendingResets::new(starts.forced, now + 2 * settings.lease_ttl),
@@ -289,6 +297,7 @@ impl Planner {
         let previous_changes = self.state.stream.shards.change_count();
         if let Some(shards) = shards {
             self.listings.on_success(now);
+            self.peer_wait.iter_mut().for_each(|wait| wait.on_listing(started_at));
             self.state.stream.apply_listing(shards, (started_at, now), local);
         }
         // Mark closed shards immediately instead of in the next pass, so that a slow lease table does not delay the end
@@ -605,12 +614,8 @@ impl Planner {
                 local.take_delay.is_none().then_some(PlannerAction::ClearFailure(SubscriptionWork::ReadShards)),
             );
         }
-        if self.state.settings.stop_at.is_some() {
-            let is_waiting = self.has_requested || self.listings.is_in_flight() || self.awaits_child_shards(local, now);
-            let is_all_read = || self.readiness(local).is_some_and(|readiness| ctx.is_all_read(&readiness));
-            self.actions
-                .push_back(PlannerAction::SetAllRead(!is_waiting && !self.resets.is_writing_seek() && is_all_read()));
-        }
+        self.check_range(local, now);
+        let ctx = self.state.context(local);
         if self.pass_info.follows_listing {
             self.actions.push_back(PlannerAction::DeleteRows(removed::stale_rows(ctx)));
             for shard in removed::shards_to_forget(ctx) {
@@ -621,6 +626,29 @@ impl Planner {
         let is_idle = !self.has_requested && !self.pass_info.has_unconfirmed_take && self.has_nothing_to_do(local);
         self.activity.record_pass(is_idle, &self.state.settings, now);
         self.end_pass();
+    }
+
+    /// Reports how far a bounded read has come, and whether this instance has anything left to read.
+    ///
+    /// The two actions are ordered so that the stream never combines an outdated `true` with new progress.
+    fn check_range(&mut self, local: &LocalState, now: Instant) {
+        if self.peer_wait.is_none() {
+            return;
+        }
+        let is_waiting = self.has_requested
+            || self.listings.is_in_flight()
+            || self.awaits_child_shards(local, now)
+            || self.resets.is_writing_seek();
+        let (Some(readiness), Some(peer_wait)) = (self.readiness(local), &mut self.peer_wait) else {
+            return self.actions.push_back(PlannerAction::SetAllRead(false));
+        };
+        let ctx = self.state.context(local);
+        let progress = PlannerAction::SetRangeProgress(peer_wait.update(ctx, &readiness));
+        if !is_waiting && !peer_wait.needs_listing() && ctx.is_all_read(&readiness) {
+            self.actions.extend([progress, PlannerAction::SetAllRead(true)]);
+        } else {
+            self.actions.extend([PlannerAction::SetAllRead(false), progress]);
+        }
     }
 
     fn end_pass(&mut self) {

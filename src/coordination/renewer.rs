@@ -360,8 +360,7 @@ impl LeaseRenewer {
             self.retire_shard(&shard);
         }
         self.shards.all().iter().for_each(|shard| shard.report_read(&mut self.report));
-        tracing::info!(report = %self.report, "the subscription is closed");
-        self.context.finish(self.report);
+        self.context.finish(self.report, self.shards.totals());
     }
 }
 
@@ -396,7 +395,7 @@ impl Drop for RenewerExitGuard {
                  repeat records; await `shutdown()` of the broker before `main` returns"
             );
         }
-        self.context.finish(report);
+        self.context.finish(report, self.shards.totals());
     }
 }
 

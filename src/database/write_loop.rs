@@ -5,7 +5,7 @@
 //! [`ConflictThrottle`].
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     sync::{Arc, Mutex},
 };
 
@@ -30,7 +30,7 @@ use crate::{
         },
     },
     config::{
-        position_sink::{BuiltInSink, FinalReportFn, PositionSink, ReadKey},
+        position_sink::{BuiltInSink, PositionSink},
         redelivery::NackReason,
     },
     delivery::{
@@ -38,7 +38,6 @@ use crate::{
         step::{Assignment, Nack, ShardHandle},
     },
     error::KinesisError,
-    position::resume::SinkKey,
     types::sink_position::SinkPosition,
     util::mutex::lock,
 };
@@ -108,9 +107,6 @@ struct ShardWriteState {
 struct WriteLoopState {
     /// The state of each shard, by shard serial number.
     shards: HashMap<usize, ShardWriteState>,
-    /// An entry for each subscription that has delivered items. It holds the source of the final report if the
-    /// subscription is a bounded read.
-    final_reports: BTreeMap<ReadKey, Option<FinalReportFn>>,
     /// The number of transactions that have started.
     started_count: u64,
     /// The highest number of any successful transaction, or 0 if none has succeeded.
@@ -130,7 +126,6 @@ impl WriteLoopState {
     fn new(limits: WriteLimits) -> Self {
         Self {
             shards: HashMap::new(),
-            final_reports: BTreeMap::new(),
             started_count: 0,
             last_success: 0,
             throttle: ConflictThrottle::new(limits),
@@ -165,8 +160,6 @@ impl WriteLoopState {
         let position = position.ok_or_else(|| BatchFailures::unavailable("the batch has no position"))?;
         let state = self.shard_state(&shard).map(|state| state.committed.clone());
         let committed = state.unwrap_or_else(|| {
-            let SinkKey { consumer, stream, .. } = shard.sink_key();
-            self.final_reports.entry([consumer, stream]).or_insert_with_key(|key| sink_handle.take_bounded_read(key));
             self.shards.retain(|_, state| state.shard.assignment() != Assignment::Revoked);
             let new =
                 ShardWriteState { shard: shard.clone(), committed: None, failures: ShardFailureTracker::default() };
@@ -336,11 +329,6 @@ where
         transaction.map(call_result).right_future()
     };
     let written = items.batches(batch_size)?.process_for_builtin_sink(limits, handler).await;
-    let (reads, fatal_error) = {
-        let mut state = lock(state);
-        (std::mem::take(&mut state.final_reports), state.fatal_error.take())
-    };
-    let completion = sink_handle.completion(reads.into_values().flatten().collect());
-    fatal_error.map_or(written, |error| Err(error.into()))?;
-    Ok(completion.await?)
+    let fatal_error = lock(state).fatal_error.take();
+    fatal_error.map_or(written, |error| Err(error.into()))
 }

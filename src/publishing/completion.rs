@@ -28,6 +28,11 @@ impl Completion {
         }
     }
 
+    /// Returns whether the result would reach nobody, because the caller has dropped its future.
+    pub(super) fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Caller(caller) if caller.is_closed())
+    }
+
     /// Gives back an unsent record: nacks its delivery, if any, without counting an attempt.
     pub(super) fn give_back(self) {
         if let Self::Acker(acker) = self {
@@ -44,7 +49,7 @@ impl Completion {
             return Ok(());
         }
         acker.nack_because(ErrorChain(&error));
-        Err(error)
+        Err(error.given_back())
     }
 
     /// Delivers a record's publish result to the caller that awaits it, or settles its delivery through the acker.

@@ -28,11 +28,22 @@ struct PublishFailure {
     record: Outgoing,
     attempts: u32,
     cause: KinesisError,
+    /// Whether the record's source delivery was nacked, so that the failure loses nothing.
+    is_given_back: bool,
 }
 
 impl PublishError {
     pub(crate) fn new(record: Outgoing, attempts: u32, cause: KinesisError) -> Self {
-        Self(Box::new(PublishFailure { record, attempts, cause }))
+        Self(Box::new(PublishFailure { record, attempts, cause, is_given_back: false }))
+    }
+
+    pub(super) fn given_back(mut self) -> Self {
+        self.0.is_given_back = true;
+        self
+    }
+
+    pub(super) fn is_given_back(&self) -> bool {
+        self.0.is_given_back
     }
 
     /// Returns whether the record itself caused the failure, so that no retry can succeed.

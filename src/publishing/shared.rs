@@ -223,14 +223,21 @@ impl SinkShared {
         self.state().stats(Instant::now())
     }
 
+    fn count_lost(&self, failure: &PublishError) {
+        if !failure.is_given_back() {
+            self.connection.sinks.count_lost(&self.stream, 1, Some(failure.cause()));
+        }
+    }
+
     fn interrupted_error(&self) -> KinesisError {
         KinesisError::Interrupted { stream: Arc::clone(&self.stream) }
     }
 
-    /// Logs failures that no handle is left to report. Only the first is logged as a warning, because an outage fails
-    /// thousands of records.
+    /// Logs failures that no handle is left to report, and leaves them for the shutdown to return. Only the first is
+    /// logged as a warning, because an outage fails thousands of records.
     fn log_unreported(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
+            self.count_lost(&failure);
             let (stream, error) = (&self.stream, ErrorChain(&failure));
             if self.unreported_count.fetch_add(1, Ordering::Relaxed) == 0 {
                 tracing::warn!(%stream, %error, "a record was not published, and its sink is dropped");
@@ -252,13 +259,14 @@ impl FlushOnShutdown for SinkShared {
 
     /// Logs the records that are still unpublished when a shutdown reaches its deadline. Relayed records that the next
     /// start reads again get a warning. The other records get an error, because they are lost if the program exits.
-    fn log_unsent(&self) {
+    fn report_unsent(&self) {
         let state = self.state();
         let PublishStats { in_flight, waiting, .. } = state.stats(Instant::now());
         let relayed = state.relays.resumable_count() as u64;
         drop(state);
         let records = (in_flight + waiting as u64).saturating_sub(relayed);
         if records > 0 {
+            self.connection.sinks.count_lost(&self.stream, records, None);
             tracing::error!(
                 stream = %self.stream, records,
                 "the shutdown ends with unpublished records: they are lost if the program ends now. To wait for them, \
@@ -271,6 +279,10 @@ impl FlushOnShutdown for SinkShared {
                 "the shutdown ends before relayed records are published: the next start relays them"
             );
         }
+    }
+
+    fn count_failures(&self) {
+        self.state().failures.iter().for_each(|failure| self.count_lost(failure));
     }
 }
 

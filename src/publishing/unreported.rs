@@ -80,6 +80,11 @@ impl UnreportedFailures {
         Some(failure)
     }
 
+    /// Returns the queued failures of all handles.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PublishError> {
+        self.queues.values().flatten().map(|(.., failure)| failure)
+    }
+
     /// Removes and returns the queued failures of all handles, regardless of claims.
     pub(super) fn take_all(&mut self) -> Vec<PublishError> {
         self.unclaimed.clear();

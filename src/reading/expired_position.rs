@@ -9,13 +9,17 @@
 //! - **The shard had traffic at the retention horizon:** its oldest record is nearly one retention period old. A quiet
 //!   shard loses nothing but the checkpoint's own record.
 //!
-//! An expired position alone does not prove a loss, and only causes a warning. The time at which the previous bounded
-//! read stopped can rule out a loss, but never causes an error.
+//! An expired position alone does not prove a loss, and a service only warns of it. The time at which the previous
+//! bounded read stopped can rule out a loss.
+//!
+//! **A bounded read must show that it has missed nothing,** so for its first page, traffic is no condition. See
+//! [`ExpiredPositionDetector::check_start_of_job`].
 //!
 //! All times are Unix milliseconds on the service's clock. The *horizon* is the current time minus the retention
 //! period.
 
 use crate::{
+    config::timing::RETENTION_GRACE,
     kinesis::PageRecords,
     position::{Origin, stop::StopPoint},
     types::id::SequenceNumber,
@@ -30,6 +34,8 @@ const TOLERANCE_MILLIS: i64 = 2_000;
 
 /// A record that expires within this time is at the edge of the retention period.
 const RETENTION_EDGE_MILLIS: i64 = 600_000;
+
+const GRACE_MILLIS: i64 = RETENTION_GRACE.as_secs().cast_signed() * 1_000;
 
 /// The parts of a page that the expiry check needs, and the service's current time.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +71,8 @@ pub(crate) struct ExpiredPositionDetector {
     rechecked_record: Option<SequenceNumber>,
     /// Records from before this time are not required, because an earlier bounded read has already read them.
     required_from: Option<i64>,
+    /// Whether a page has shown where the shard continues: it had a record, or was at the tip.
+    has_continued: bool,
 }
 
 impl ExpiredPositionDetector {
@@ -90,7 +98,8 @@ impl ExpiredPositionDetector {
     ///
     /// On the first page, and again when a recheck finds that Kinesis still retains its record, also starts the grace
     /// period for a reader at the edge of the retention period, where records expire just ahead of it.
-    pub(crate) fn record_page(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
+    pub(crate) fn record_page(&mut self, PageTimes { records, is_at_tip, now }: PageTimes<'_>) {
+        self.has_continued |= is_at_tip || !records.is_empty();
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
         let is_record_retained = self
             .rechecked_record
@@ -134,10 +143,47 @@ impl ExpiredPositionDetector {
         }
     }
 
+    /// Checks the first page of a bounded read that resumes at stored progress. Returns `None` for any other page, to
+    /// which [`check_continuity`](Self::check_continuity) applies.
+    ///
+    /// Records count as lost if the time up to which all were read has clearly expired, or if that time is unknown,
+    /// unless Kinesis still retains the position's record. A job that is only slightly late has lost records if one was
+    /// due in the time that it has missed.
+    pub(crate) fn check_start_of_job(
+        &self,
+        resume: &Origin,
+        page: PageTimes<'_>,
+        stop: &StopPoint,
+        retention: i64,
+    ) -> Option<Continuity> {
+        let (first, horizon) = (page.records.positions().next(), page.now.saturating_sub(retention));
+        let read_until = self.required_from.max(self.read_until);
+        if self.has_continued || first.is_none() && !page.is_at_tip || read_until.is_none() && resume.record().is_none()
+        {
+            return None;
+        }
+        let is_all_read = matches!(stop, StopPoint::Time(end) if Some(*end) <= read_until);
+        let missed = read_until.map_or(i64::MAX, |until| horizon.saturating_sub(until));
+        let from_horizon = first.and_then(|(_, arrived_at)| arrived_at).unwrap_or(page.now).saturating_sub(horizon);
+        let was_record_due = missed >= mean_gap(page, horizon) && from_horizon <= RETENTION_EDGE_MILLIS;
+        Some(match resume.record() {
+            _ if is_all_read || missed <= 0 => Continuity::NoSignOfLoss,
+            Some(record) if first.is_some_and(|(first, _)| first == record.as_str()) => Continuity::NoSignOfLoss,
+            _ if missed <= TOLERANCE_MILLIS && !was_record_due => Continuity::NoSignOfLoss,
+            _ if missed <= GRACE_MILLIS && !was_record_due => Continuity::PossibleLoss,
+            Some(record) if self.rechecked_record.as_ref() != Some(record) => Continuity::NeedsRecheck(record.clone()),
+            // The first record is clearly older than the retention period, so this server keeps records for longer.
+            None if from_horizon < -GRACE_MILLIS => Continuity::NoSignOfLoss,
+            _ => Continuity::Lost,
+        })
+    }
+
     /// Returns whether the previous bounded read had already read all records that have expired by `now`. Returns
-    /// `false` if there was no such read.
-    pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64) -> bool {
-        self.required_from >= Some(now.saturating_sub(retention).saturating_sub(TOLERANCE_MILLIS))
+    /// `false` if there was no such read. For a job, `true` includes a slight delay, which the check of its first page
+    /// then judges.
+    pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64, is_job: bool) -> bool {
+        let tolerance = if is_job { GRACE_MILLIS } else { TOLERANCE_MILLIS };
+        self.required_from >= Some(now.saturating_sub(retention).saturating_sub(tolerance))
     }
 
     /// Classifies whether records expired unread between `resume` and the page that was read from there, without regard
@@ -263,6 +309,40 @@ mod tests {
             let page = PageTimes { records: &records, is_at_tip: true, now: 24 * HOUR };
             let resume = Origin::At(SequenceNumber::from("2").into());
             assert_eq!(position.check_continuity(&resume, page, 24 * HOUR), verdict, "{late} {gap} {stop:?}");
+        }
+    }
+
+    // H7
+    #[test]
+    fn a_job_has_lost_records_if_it_is_clearly_late_and_its_record_is_gone() {
+        let (gone, kept) = (Origin::At(SequenceNumber::from("2").into()), Origin::At(SequenceNumber::from("7").into()));
+        // How late the job is, its position, when the first record arrived, the time between two, and the verdict.
+        let table = [
+            (Some(0), &gone, 0, 10, Some(NoSignOfLoss)),
+            (Some(1_000), &gone, 0, 10, Some(Lost)),
+            (Some(1_000), &gone, 7 * HOUR, 10, Some(NoSignOfLoss)),
+            (Some(600_000), &gone, 7 * HOUR, 10, Some(PossibleLoss)),
+            (Some(600_001), &gone, 7 * HOUR, 10, Some(Lost)),
+            (Some(HOUR), &Origin::After("1".into()), 7 * HOUR, 10, Some(NeedsRecheck("1".into()))),
+            (Some(HOUR), &kept, 7 * HOUR, 10, Some(NoSignOfLoss)),
+            (Some(HOUR), &Origin::Horizon, 7 * HOUR, 10, Some(Lost)),
+            (Some(HOUR), &Origin::Horizon, -HOUR, 10, Some(NoSignOfLoss)),
+            (None, &gone, 7 * HOUR, HOUR, Some(Lost)),
+            (None, &kept, 7 * HOUR, HOUR, Some(NoSignOfLoss)),
+            (None, &Origin::Horizon, 0, 10, None),
+        ];
+        for (late, resume, first, gap, verdict) in table {
+            let mut position = ExpiredPositionDetector::default();
+            position.start_recheck("2".into());
+            position.set_previous_stop(late.map(|late: i64| -late), Some(&StopPoint::Tip));
+            let records = records((0..5).map(|number| first + number * gap));
+            let page = PageTimes { records: &records, is_at_tip: true, now: 24 * HOUR };
+            let check = |position: &ExpiredPositionDetector| {
+                position.check_start_of_job(resume, page, &StopPoint::Tip, 24 * HOUR)
+            };
+            assert_eq!(check(&position), verdict, "{late:?} {resume:?} {first} {gap}");
+            position.record_page(page);
+            assert_eq!(check(&position), None);
         }
     }
 

@@ -232,15 +232,19 @@ impl ShardReader {
     /// Records that the origin was stored by an earlier start of the consumer, and not by a reset.
     ///
     /// If that start was at `latest`, the consumer must receive every record since then, so it is a loss if a record
-    /// that arrived after the origin's time expires unread. Any other initial position may have been older than the
-    /// retention period from the outset (H7).
+    /// that arrived after the origin's time expires unread. The same holds for any time in a bounded read, which
+    /// refuses a start that has already expired. Any other initial position may have been older than the retention
+    /// period from the outset (H7).
     pub(crate) fn mark_resuming_earlier_start(&mut self) {
-        let settings = &self.context.settings;
-        let mut positions = settings.start_at.iter().chain([&settings.initial_position]);
-        if let Origin::Timestamp(start_time) = self.resume_at
-            && positions.all(|position| *position == KinesisPosition::latest())
+        let (settings, Origin::Timestamp(start_time)) = (&self.context.settings, &self.resume_at) else { return };
+        let positions = || settings.start_at.iter().chain([&settings.initial_position]);
+        let job = self.context.job.start.get();
+        if positions().all(|position| *position == KinesisPosition::latest()) {
+            self.expired_position.record_tip(*start_time);
+        } else if let Some(job) =
+            job.filter(|_| *start_time > 0 && settings.initial_position != KinesisPosition::horizon())
         {
-            self.expired_position.record_tip(start_time);
+            self.expired_position.record_tip(job.stream_created.max(*start_time));
         }
     }
 

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt;
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
@@ -34,6 +33,7 @@ use crate::{
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
         failures::{evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker},
+        job::JobState,
         lifecycle::{CloseCause, Lifecycle},
         pauses::ShardPauses,
         progress::stage::ResequenceStage,
@@ -65,6 +65,7 @@ use crate::{
 
 mod advice;
 pub(crate) mod gauges;
+mod outcome;
 mod pipeline_state;
 
 /// State shared by the tasks, the stream and the deliveries of one subscription.
@@ -97,6 +98,7 @@ pub(crate) struct SubscriptionContext {
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) gauges: Gauges,
     pub(crate) pipeline: PipelineState,
+    pub(crate) job: JobState,
     /// The point at which a bounded read stops. Set before the first reader starts, and never set for an unbounded
     /// read.
     pub(crate) stop_point: OnceLock<StopPoint>,
@@ -139,9 +141,6 @@ pub(crate) struct SubscriptionContext {
 
 impl SubscriptionContext {
     /// Creates the context of a subscription that is about to start.
-    ///
-    /// If the subscription writes to a built-in sink, this also attaches the sink. With `must_reach_stop`, the sink
-    /// gets a callback through which it can await the close report.
     pub(crate) fn new(
         identity: SubscriptionIdentity,
         settings: Settings,
@@ -149,15 +148,6 @@ impl SubscriptionContext {
         store: Arc<dyn LeaseStore>,
     ) -> Arc<Self> {
         let SubscriptionIdentity { consumer, stream, owner } = identity;
-        let lifecycle = Lifecycle::new();
-        if let PositionSink::BuiltIn(sink) = &settings.position_sink {
-            let lifecycle = Arc::clone(&lifecycle);
-            let report = move || {
-                let lifecycle = Arc::clone(&lifecycle);
-                (!lifecycle.is_running()).then(|| async move { lifecycle.wait_over().await }.boxed())
-            };
-            sink.attach([&consumer, &stream].map(Arc::clone), settings.must_reach_stop.then(|| Box::new(report) as _));
-        }
         let shard_count = ShardCount::default();
         Arc::new(Self {
             meter: CallMeter::new(&stream, &consumer),
@@ -187,9 +177,10 @@ impl SubscriptionContext {
             events: SubscriptionEvents::default(),
             dead_letter_queue: DeadLetterQueue::default(),
             wakeups: Wakeups::default(),
-            lifecycle,
+            lifecycle: Lifecycle::new(),
             gauges: Gauges::default(),
             pipeline: PipelineState::default(),
+            job: JobState::default(),
             stop_point: OnceLock::new(),
             unstored_first_start: Mutex::default(),
             retention: RetentionCache::default(),
@@ -475,6 +466,14 @@ impl SubscriptionContext {
         self.settings.resumes_from_sink() || self.pipeline.awaits_dead_letters()
     }
 
+    /// Returns whether a record that is given up during a drain still becomes a dead letter.
+    ///
+    /// After `stop_after_rejections` it does not, unless a custom sink may have stored a position after it.
+    pub(crate) fn drain_accepts_dead_letters(&self) -> bool {
+        let is_over_limit = matches!(self.lifecycle.cause(), Some(CloseCause::Rejections(_)));
+        self.drain_awaits_dead_letters() && (!is_over_limit || self.settings.position_sink == PositionSink::User)
+    }
+
     /// Returns whether the lease rows are kept only in memory, and so end with the process. Returns `false` until the
     /// first lease is taken.
     pub(crate) fn has_leases_in_memory(&self) -> bool {
@@ -502,17 +501,6 @@ impl SubscriptionContext {
             self.warn_of_abandoned_delivery();
         }
         !is_abandoned
-    }
-
-    /// Ends the stream and marks the subscription as over, with `report` as its close report. Warns if a bounded read
-    /// is incomplete.
-    pub(crate) fn finish(&self, mut report: CloseReport) {
-        report.reached_stop = self.lifecycle.has_reached_stop();
-        if !report.unfinished.is_empty() {
-            tracing::warn!(%report, "the bounded read is incomplete: run it again to deliver the rest");
-        }
-        self.events.end();
-        self.lifecycle.finish(report);
     }
 
     /// Returns how old a shard's last response may be while the shard is still considered caught up. An older response

@@ -46,7 +46,8 @@ pub(crate) struct CloseRequest {
 pub(crate) enum CloseCause {
     /// The program requested the close. Calls that outlast the drain are cancelled (L9).
     Request,
-    /// A signal is stopping the process, so the pipeline must end even if the subscription has already ended.
+    /// A signal is stopping the process, or a job has reached its deadline. The pipeline must end even if the
+    /// subscription has already ended.
     Signal,
     /// A bounded read has delivered all its records (B6).
     ReachedStop,
@@ -101,6 +102,11 @@ impl Lifecycle {
 
     pub(crate) fn is_over(&self) -> bool {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Over(_)))
+    }
+
+    /// Returns the close report, or `None` until the subscription is over.
+    pub(crate) fn report(&self) -> Option<Arc<CloseReport>> {
+        self.stage.read(|stage| if let LifecycleStage::Over(report) = stage { Some(Arc::clone(report)) } else { None })
     }
 
     /// Returns the stage as it appears in the statistics.

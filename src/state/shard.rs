@@ -67,7 +67,7 @@ pub(crate) use crate::state::shard::{
     leave::LeaveReason,
     nacked::{Recipient, UnresolvedCause},
     probe_side::ProbeLease,
-    shards::Shards,
+    shards::{RecordTotals, Shards},
     store_op::StoreOp,
     store_side::{InFlightOp, NextOp, OpenCause, OpenedGeneration},
     view::ShardView,

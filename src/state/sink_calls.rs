@@ -132,23 +132,24 @@ impl SinkCalls {
                 .flatten()
                 .is_some_and(|found| discard_deleted_stream_end(found, lineage).progress.has_started())
             {
-                let has_progress =
-                    self.context.sink_has_progress.get_or_try_init(|| self.has_any_progress(lineage)).await?;
-                return Ok(if *has_progress { None } else { Some(alias) });
+                return Ok(if self.has_any_progress(lineage).await? { None } else { Some(alias) });
             }
         }
         Ok(None)
     }
 
     /// Returns whether the sink has progress for any shard in `lineage`, under the stream identifier that this
-    /// subscription uses.
-    async fn has_any_progress(&self, lineage: &LineageSnapshot) -> Result<bool, SinkError> {
-        for shard in lineage.shards.keys() {
-            if self.query_shard(lineage, shard).await?.progress.has_started() {
-                return Ok(true);
+    /// subscription uses. The first answer serves all shards.
+    pub(crate) async fn has_any_progress(&self, lineage: &LineageSnapshot) -> Result<bool, SinkError> {
+        let query = async || {
+            for shard in lineage.shards.keys() {
+                if self.query_shard(lineage, shard).await?.progress.has_started() {
+                    return Ok(true);
+                }
             }
-        }
-        Ok(false)
+            Ok(false)
+        };
+        self.context.sink_has_progress.get_or_try_init(query).await.copied()
     }
 
     /// Reads the sink's state for `shard`, ignoring a shard end that belongs to a deleted stream.

@@ -87,6 +87,10 @@ fn check_shards(
         shard.check_for_stall(progress, now);
     }
     check_lag(context, &shards, lag_trend, now);
+    if context.settings.retries.stop_after_rejections.is_some() {
+        let runs = shards.iter().filter_map(|shard| Some((shard.serial, shard.rejection_run_length(now)?))).collect();
+        *lock(&context.watchdog.rejection_runs) = runs;
+    }
     context.catch_up_turns.recheck(context.is_sink_behind(), now);
     if let Some(waited) = context.budget.recheck(now).filter(|waited| *waited >= SILENCE_LIMIT) {
         context.warn_of_parked_pages(waited);
@@ -115,7 +119,7 @@ fn check_lag(context: &SubscriptionContext, shards: &[Arc<Shard>], trend: &mut L
     }
 }
 
-/// Ends the subscription with `error` because a shard has given up too many records with almost no success between
+/// Ends the subscription with `error` because its shards have given up too many records with almost no success between
 /// them. Running calls are drained, and the other records stay unsettled.
 ///
 /// With a custom sink that stores positions, this only pauses delivery, and the watchdog closes the subscription once

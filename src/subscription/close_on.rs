@@ -21,7 +21,7 @@ impl Subscription {
     /// # async fn example(broker: ConnectedKinesisBroker, stop: Receiver<()>) -> Result<(), KinesisError> {
     /// let quakes = broker.subscribe("quakes").await?.close_on(stop.map(drop));
     /// let consumed = quakes.try_for_each_concurrent(64, async |quake| Ok(quake.ack())).await;
-    /// for report in broker.shutdown().await {
+    /// for report in broker.shutdown().await? {
     ///     println!("{report}");
     /// }
     /// consumed

@@ -42,7 +42,7 @@ const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 ///   [`resume_from`](Self::resume_from), [`create_if_missing`](Self::create_if_missing).
 /// - Records from the Kinesis Producer Library: [`refuse_aggregates`](Self::refuse_aggregates),
 ///   [`discard_foreign_hash_keys`](Self::discard_foreign_hash_keys).
-/// - Where to stop: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at),
+/// - Where to stop: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at), [`deadline`](Self::deadline),
 ///   [`drain_timeout`](Self::drain_timeout).
 /// - Records that fail: [`on_drop`](Self::on_drop), [`retry_backoff`](Self::retry_backoff),
 ///   [`max_attempts`](Self::max_attempts), [`dead_letter`](Self::dead_letter),
@@ -408,9 +408,9 @@ impl KinesisStream {
     /// shard is read to its end, its children are read next. Records that arrive later are not read. The stream ends
     /// once all of the following hold:
     ///
-    /// - all shards that this instance reads are done; it does not wait for the shards of other instances, once it has
-    ///   seen that those instances are alive;
-    /// - all records of these shards were delivered, including redeliveries;
+    /// - all shards are done, including those of other instances, unless no shard has made progress for the
+    ///   [`patience`](Self::patience);
+    /// - all records of this instance were delivered, including redeliveries;
     /// - no handler of [`process`](crate::Batches::process) or
     ///   [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) is running;
     /// - all [dead letters](Self::dead_letter) are written;
@@ -418,9 +418,15 @@ impl KinesisStream {
     ///   until the stream ends.
     ///
     /// The subscription then [closes](crate::Closer::close), and deliveries in flight can be settled during the
-    /// [`drain_timeout`](Self::drain_timeout). [`CloseReport::is_complete`](crate::CloseReport::is_complete) reports
-    /// whether all were settled. A consumer that is slower than its producer never reaches the tip: use
+    /// [`drain_timeout`](Self::drain_timeout). A consumer that is slower than its producer never reaches the tip: use
     /// [`stop_at`](Self::stop_at) with a time instead.
+    ///
+    /// **Such a job ends without an error only if every record of its range was acknowledged or set aside, and none
+    /// expired unread.** Otherwise it fails with [`Incomplete`](KinesisError::Incomplete), an error of the class
+    /// [`Loss`](crate::ErrorClass::Loss), or [`NothingSucceeded`](KinesisError::NothingSucceeded) if it only wrote dead
+    /// letters. The library's steps and sinks return that error, and a loop gets it as the last item. If the loop still
+    /// held records at the end of the stream, only [`shutdown`](crate::ConnectedKinesisBroker::shutdown) returns it.
+    /// See `docs/jobs.md`.
     ///
     /// Settle deliveries as you go. A shard's children start only once all its records are settled, so on a resharded
     /// stream, a program blocks if it collects all deliveries before it settles any.
@@ -460,6 +466,25 @@ impl KinesisStream {
     pub fn stop_at(mut self, position: KinesisPosition) -> Self {
         self.settings.stop_at = Some(position);
         self.settings.must_reach_stop = true;
+        self
+    }
+
+    /// Closes a [job](Self::stop_at_tip) that is still running this long after `subscribe` was called. The job then
+    /// fails with [`Incomplete`](KinesisError::Incomplete), which names what held it up. By default, a job waits for as
+    /// long as Kinesis, the lease store or the sink is down.
+    ///
+    /// The close is graceful, as on a signal: it takes at most [`drain_timeout`](Self::drain_timeout) plus 5 s, and
+    /// the next run continues at the checkpoints. It cancels the calls of the library's steps, but not those of a loop.
+    /// Without [`stop_at`](Self::stop_at) or `stop_at_tip`, `subscribe`
+    /// fails with [`Invalid`](KinesisError::Invalid).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// let nightly = kinesis_stream::KinesisStream::reliable("orders").stop_at_tip().deadline(Duration::from_hours(2));
+    /// ```
+    pub fn deadline(mut self, after: Duration) -> Self {
+        self.settings.deadline = Some(after);
         self
     }
 
@@ -982,7 +1007,8 @@ impl KinesisStream {
     /// This setting also limits how long a [resequencer](crate::DeliveryStreamExt::resequence) waits for one record
     /// while the shard is at one of its limits or at its end, with a minimum of 10 s. The subscription then ends with
     /// [`KinesisError::Invalid`]. With the same minimum, it limits how long a bounded read waits for a success that
-    /// shows whether its failing records [are at fault](Self::max_attempts).
+    /// shows whether its failing records [are at fault](Self::max_attempts). A bounded read also waits this long for
+    /// another instance that holds shards, but makes no progress.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
         self
@@ -1015,6 +1041,11 @@ impl KinesisStream {
             let problem =
                 "expected a time, a record or latest(); given: horizon, before which there is nothing to read";
             return Err(KinesisError::invalid("stop_at", problem));
+        }
+        if settings.deadline.is_some() && settings.stop_at.is_none() {
+            let problem = "it needs stop_at or stop_at_tip; to stop a service after some time, use close_on; given: \
+                           deadline alone";
+            return Err(KinesisError::invalid("deadline", problem));
         }
         if settings.start_at.is_some() && settings.resume_from.is_some() {
             let problem = "resume_from says where to resume, and start_at would override it at every start; use \

@@ -32,8 +32,9 @@ use crate::{
     lease::{Lease, Leases},
     position::{StartSettings, service_now::ServiceNow, stop::StopPoint},
     reading::consumer,
-    state::{context::SubscriptionContext, shard::Shards, watchdog},
+    state::{context::SubscriptionContext, job::JobStart, shard::Shards, watchdog},
     status::warnings::{WarningCause, log_failure},
+    subscription::job_start::{RetentionWindow, start_deadline},
     types::close_report::CloseReport,
     util::{clock, timer::notify_if_slow},
 };
@@ -86,19 +87,18 @@ pub(crate) async fn start_with(
     on_created: impl FnOnce(&Subscription) + Send,
 ) -> Result<Subscription, KinesisError> {
     let mut guard = FailedStartGuard(Some(&context));
+    let shards = Arc::new(Shards::default());
+    start_deadline(&context, &shards);
     let planned = select! {
         biased;
         _ = context.lifecycle.wait_closing() => None,
         planned = plan_start(&context, limiter) => Some(planned?),
     };
-    let shards = Arc::new(Shards::default());
     let (opened, pages) = mpsc::unbounded_channel();
     let (seeker, seeks) = mpsc::unbounded_channel();
     let seeker = Seeker::new(Arc::clone(&context), seeker);
     let Some(planned) = planned else {
-        let report = CloseReport::new(&context.stream, &context.consumer);
-        tracing::info!(%report, "the subscription is closed before it has started");
-        context.finish(report);
+        context.finish(CloseReport::new(&context.stream, &context.consumer), shards.totals());
         guard.0 = None;
         return Ok(Subscription::new(Arc::clone(&context), shards, pages, seeker));
     };
@@ -158,15 +158,11 @@ async fn prepare_streams(
     context.retention.at_start.get_or_init(|| retention);
     let service_now = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.calibrate(service_now.at_least, Instant::now());
-    // Warn of an expired `initial_position` only in a bounded read: a long-running consumer outlives that position.
-    let initial = context.settings.stop_at.as_ref().and(Some(&context.settings.initial_position));
-    if let Some((start, retention)) = context.settings.start_at.as_ref().or(initial).zip(retention)
-        && let Some(expired) = service_now.expired_duration(start.clone(), created_at.unwrap_or(0), retention)
-    {
-        tracing::warn!(
-            stream = %context.stream, ?retention, ?expired,
-            "the start is older than the retention: its first records have expired"
-        );
+    if context.settings.stop_at.is_some() {
+        _ = context.job.start.set(JobStart { at: service_now.at_least, stream_created: created_at.unwrap_or(0) });
+    }
+    if let Some(retention) = retention {
+        check_start_age(context, RetentionWindow { now: service_now, created: created_at, retention }).await?;
     }
     if let Some(dead_letter) = &context.settings.retries.dead_letter
         && let Some(summary) = check_dead_letter(context, limiter, dead_letter, max_record_kib).await?
@@ -181,6 +177,38 @@ async fn prepare_streams(
     reject_switch_to_arn(context, created_at).await?;
     consumer::initialize(context, &arn).await?;
     Ok(StreamStartInfo::new(service_now, created_at))
+}
+
+/// Warns of a start that is older than the retention. A bounded read fails instead if the start is clearly older, and
+/// applies because the consumer has no progress (R6).
+async fn check_start_age(context: &SubscriptionContext, window: RetentionWindow) -> Result<(), KinesisError> {
+    let (settings, is_bounded) = (&context.settings, context.settings.stop_at.is_some());
+    let (name, start) = match &settings.start_at {
+        Some(start) => ("start_at", start),
+        None if is_bounded => ("initial_position", &settings.initial_position),
+        // A long-running consumer outlives its initial position.
+        None => return Ok(()),
+    };
+    let Some(refusal) = window.refusal(name, start).filter(|_| is_bounded) else {
+        if let Some(expired) = window.expired(start) {
+            tracing::warn!(
+                stream = %context.stream, retention = ?window.retention, ?expired,
+                "the start is older than the retention: its first records have expired"
+            );
+        }
+        return Ok(());
+    };
+    if settings.start_at.is_none() {
+        let leases = Box::pin(endpoints(context).scope(read_leases_with_retry(context, &context.stream))).await?;
+        if !leases.unreadable.is_empty() || leases.rows.iter().any(|row| window.has_progress(row)) {
+            return Ok(());
+        }
+        if settings.resumes_from_sink() {
+            _ = context.job.expired_start.set(refusal);
+            return Ok(());
+        }
+    }
+    Err(refusal)
 }
 
 /// Fails if the stream is specified by its ARN, but this consumer has read it only by its name. Leases are keyed by the

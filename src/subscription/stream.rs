@@ -5,7 +5,6 @@
 //! with all three before it returns `Pending`.
 
 use std::{
-    collections::BTreeMap,
     fmt,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
@@ -27,6 +26,7 @@ use crate::{
     state::{
         context::SubscriptionContext,
         failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
+        job::RangeProgress,
         lifecycle::{CloseCause, abandoned_deliveries::StreamEnd},
         progress::stage::ResequenceStage,
         queues::events::{NackedRecord, Redelivery, SubscriptionEvent},
@@ -47,8 +47,7 @@ use crate::{
         stats_handle::StatsHandle,
     },
     types::close_report::CloseReport,
-    types::id::ShardId,
-    util::timer::Timer,
+    util::{mutex::lock, timer::Timer},
 };
 
 /// The records of all shards that this instance reads, merged into one stream. Created by
@@ -61,8 +60,8 @@ use crate::{
 ///   [`tolerant_with`](Self::tolerant_with) or [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
 /// - **The stream ends** once the subscription is closed, once the broker is shut down, after an error of class
 ///   [`Fatal`](crate::ErrorClass::Fatal), or once all records are read if
-///   [`stop_at_tip`](crate::KinesisStream::stop_at_tip) is set. A subscription that currently holds no shard is
-///   pending; it has not ended.
+///   [`stop_at_tip`](crate::KinesisStream::stop_at_tip) is set. Such a job yields an error as its last item if it
+///   has not processed its whole range. A subscription that currently holds no shard is pending; it has not ended.
 ///
 /// [`batches`](Self::batches) yields many records at a time.
 ///
@@ -92,10 +91,8 @@ pub struct Subscription {
     /// Whether the last record was a redelivery. If so, a new record goes next if one is ready, so that records that
     /// keep failing do not starve the others.
     has_redelivered: bool,
-    /// Whether a fatal error was yielded, so that only the end can follow.
+    /// Whether a fatal error or the outcome of a job was yielded, so that only the end can follow.
     has_failed: bool,
-    /// The `Loss` errors that a bounded read yields after all its records, at most one per shard (H7).
-    final_losses: BTreeMap<ShardId, KinesisError>,
     prober: Prober,
     solo: Solo,
     coop: CoopYield,
@@ -127,7 +124,6 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             has_failed: false,
-            final_losses: BTreeMap::new(),
             prober: Prober::default(),
             solo: Solo::default(),
             coop: CoopYield::default(),
@@ -215,7 +211,10 @@ impl Subscription {
         loop {
             let reading = self.read_clock();
             let now = reading.time();
-            ready!(self.coop.poll_proceed(now, cx));
+            // A step whose drain has expired polls only once more for the last item of a job.
+            if self.coop.poll_proceed(now, cx).is_pending() && self.context.lifecycle.is_running() {
+                return Poll::Pending;
+            }
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
@@ -235,7 +234,7 @@ impl Subscription {
                 hides(error)
             };
             if let Poll::Ready(event) = self.poll_event(now, filter, &mut hides) {
-                let event = Poll::Ready(event);
+                let event = if event.is_some() { Poll::Ready(event) } else { Poll::Ready(ready!(self.poll_end(cx))) };
                 self.on_yield(&event, filter);
                 return event;
             }
@@ -258,12 +257,30 @@ impl Subscription {
             if !self.merge.has_page() && self.merge.poll_page(now, cx).is_ready() {
                 continue;
             }
-            if let Some(lost) = ready!(self.poll_idle(cx, filter, now)) {
-                let item = Poll::Ready(Some(Err(lost)));
-                self.on_yield(&item, filter);
-                return item;
-            }
+            ready!(self.poll_idle(cx, filter, now));
         }
+    }
+
+    /// Returns the next item of a subscription that has started to close: the error of a failed bounded read, unless a
+    /// step of the library returns it, and then the end (B6).
+    #[cold]
+    fn poll_end(&mut self, cx: &Context<'_>) -> Poll<Option<Item>> {
+        let context = &self.context;
+        let is_reported = self.has_failed || context.job.has_reporting_step();
+        // A combinator such as `collect` settles its records only after the end, and would drop them at an error.
+        let awaits_end = || context.lifecycle.has_reached_stop() && self.unsettled().records > 0;
+        if !context.settings.must_reach_stop || is_reported || awaits_end() {
+            return Poll::Ready(None);
+        }
+        // An error cancels the program's calls and may end its process, so the drain and the checkpoints come first.
+        context.events.register(cx.waker());
+        if !context.lifecycle.is_over() {
+            poll_scope::request_flush(context);
+            return Poll::Pending;
+        }
+        let error = context.job_outcome().err();
+        self.has_failed = error.is_some();
+        Poll::Ready(error.map(Err))
     }
 
     /// Lets the prober serve a request for a probe (B3). Returns `true` if a probe has become the next record.
@@ -331,29 +348,22 @@ impl Subscription {
 
     /// Handles a poll that found nothing to yield, and closes a bounded read that is done.
     ///
-    /// Returns `Pending` once the waker and the timer are registered, and `Ready(None)` if the caller should check for
-    /// items again. Before it closes a bounded read whose records are all settled, returns each error in `final_losses`
-    /// as `Ready(Some(_))`.
-    fn poll_idle(&mut self, cx: &mut Context<'_>, filter: DeliveryFilter, now: Instant) -> Poll<Option<KinesisError>> {
+    /// Returns `Pending` once the waker and the timer are registered, and `Ready` if the caller should check for items
+    /// again.
+    fn poll_idle(&mut self, cx: &mut Context<'_>, filter: DeliveryFilter, now: Instant) -> Poll<()> {
         let is_all_delivered = self.merge.is_empty() && self.context.is_finished() && !self.solo.is_active();
-        if is_all_delivered && self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0 {
-            // The coordinator may have declared the read finished just before the rewind, so make it decide again.
+        let progress = is_all_delivered.then(|| lock(&self.context.job.progress).clone());
+        if progress.as_ref().is_some_and(|progress| self.has_lost_ground(progress)) {
             self.context.events.set_finishing(false);
             self.context.wakeups.request_pass();
-            return Poll::Ready(None);
+            return Poll::Ready(());
         }
-        let unsettled = is_all_delivered.then(|| self.unsettled());
-        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, now));
+        let end_action = progress.is_some().then(|| self.unsettled()).map(|it| self.final_wait.next_action(it, now));
         let recheck_at = match end_action {
+            Some(ReadEndAction::End) if progress.is_some_and(|progress| progress.awaits_peers()) => None,
             Some(ReadEndAction::End) => {
-                // Yield a loss only if no record is unsettled. A job that exits on the error would drop the records
-                // that it holds, and they would expire and cause another loss.
-                let holds_records = unsettled.is_some_and(|unsettled| unsettled.records > 0);
-                if !holds_records && let Some((_, lost)) = self.final_losses.pop_first() {
-                    return Poll::Ready(Some(lost));
-                }
                 self.context.close_because(&CloseCause::ReachedStop);
-                return Poll::Ready(None);
+                return Poll::Ready(());
             }
             Some(ReadEndAction::Wait(until) | ReadEndAction::Flush(until)) => Some(until),
             None => None,
@@ -363,7 +373,7 @@ impl Subscription {
         if self.context.events.has_changed()
             || !self.solo.is_active() && filter != self.context.breaker.delivery_filter(now)
         {
-            return Poll::Ready(None);
+            return Poll::Ready(());
         }
         self.coop = CoopYield::default();
         if self.declared_linger < poll_scope::total_linger() {
@@ -372,11 +382,19 @@ impl Subscription {
                 .watchdog
                 .register_intended_waits(IntendedWaits { batches: self.declared_linger, ..IntendedWaits::default() });
         }
-        if filter.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_))) {
+        if filter.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_) | ReadEndAction::End)) {
             poll_scope::request_flush(&self.context);
         }
         let times = [self.check_events_at.filter(|_| filter.allows_redeliveries), filter.next_probe_at, recheck_at];
-        times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx).map(|()| None))
+        times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+    }
+
+    /// Returns whether a shard was rewound or has lost its lease since the coordinator declared the read finished. Its
+    /// unsettled records are then no longer counted, so the coordinator must decide again.
+    fn has_lost_ground(&self, progress: &RangeProgress) -> bool {
+        let is_at_stop = |shard| self.shards.get(shard).is_some_and(|shard| shard.view().is_at_tip());
+        self.shards.all().iter().filter(|shard| shard.take_rewind()).count() > 0
+            || !progress.at_stop.iter().all(is_at_stop)
     }
 
     /// Sums up the unsettled records of all shards. A bounded read that has delivered all records uses the summary to
@@ -438,14 +456,10 @@ impl Subscription {
             match event {
                 // A hidden error was already logged when it occurred.
                 SubscriptionEvent::Error(error) if hides(&error) => {}
-                // A bounded read without `start_at` yields these two losses after its records. `StreamRecreated` is not
+                // A bounded read without `start_at` yields these two losses as its outcome. `StreamRecreated` is not
                 // postponed, because a program may clear its state on that error, so it must precede the records.
-                SubscriptionEvent::Error(
-                    ref lost @ (KinesisError::CheckpointLost { ref shard, .. }
-                    | KinesisError::ShardGone { ref shard, .. }),
-                ) if self.context.settings.yields_loss_last() => {
-                    self.final_losses.entry(shard.clone()).or_insert_with(|| lost.clone());
-                }
+                SubscriptionEvent::Error(KinesisError::CheckpointLost { .. } | KinesisError::ShardGone { .. })
+                    if self.context.settings.yields_loss_last() => {}
                 SubscriptionEvent::Error(error) => return Poll::Ready(Some(Err(error))),
                 SubscriptionEvent::Redelivery(Redelivery::Retry(nacked)) if self.needs_solo(&nacked) => {
                     let Some(shard) = self.shards.get(&nacked.shard) else { continue };

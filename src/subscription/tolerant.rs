@@ -3,6 +3,7 @@
 use std::{
     fmt,
     pin::Pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll},
 };
 
@@ -34,6 +35,9 @@ impl Subscription {
     /// [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors). `hidden` is called while the stream is
     /// polled, so it must not block.
     ///
+    /// **This accepts gaps:** a [bounded read](crate::KinesisStream::stop_at) succeeds although records have expired
+    /// unread.
+    ///
     /// ```
     /// use kinesis_stream::prelude::*;
     ///
@@ -47,6 +51,7 @@ impl Subscription {
     /// }
     /// ```
     pub fn tolerant_with<F: FnMut(&KinesisError)>(self, hidden: F) -> Tolerant<F> {
+        self.context().job.accepts_gaps.store(true, Relaxed);
         Tolerant { subscription: self, on_hidden: hidden }
     }
 }
@@ -59,6 +64,7 @@ impl<F> Tolerant<F> {
 
     /// Returns the underlying subscription.
     pub fn into_inner(self) -> Subscription {
+        self.subscription.context().job.accepts_gaps.store(false, Relaxed);
         self.subscription
     }
 

@@ -7,10 +7,12 @@ use crate::types::{
     id::{SequenceNumber, ShardId},
 };
 
-/// A report of the records and checkpoints that a closed subscription left unsettled or unsaved.
+/// A report of what a closed subscription has done, and of the records and checkpoints that it left unsettled or
+/// unsaved.
 ///
-/// The `Display` output is a single log line, such as `stream quakes, consumer archive: closed`, followed by any work
-/// that was left behind.
+/// The `Display` output is a single log line, such as
+/// `stream quakes, consumer archive: closed; 1705 acknowledged, 2 set aside, 0 left`, followed by any work that was
+/// left behind. It names at most three shards for each kind of such work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -21,6 +23,14 @@ pub struct CloseReport {
     /// The consumer that read the stream.
     #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
     pub consumer: Arc<str>,
+    /// The number of records that this subscription has acknowledged, including those that the program has
+    /// [skipped](crate::Delivery::skip).
+    pub acknowledged: u64,
+    /// The number of dead letters that this subscription has written.
+    pub set_aside: u64,
+    /// The number of records that this subscription has read, but not settled. The stream may have further records
+    /// that it has not read.
+    pub left: u64,
     /// The shards that still had deliveries in flight when their leases were released. This means that a handler is
     /// stuck, or takes longer than the [`drain_timeout`](crate::KinesisStream::drain_timeout). These records are
     /// redelivered. Empty after a clean close.
@@ -34,10 +44,34 @@ pub struct CloseReport {
     /// How far each shard that this subscription opened was read, ordered by shard id.
     pub read: Vec<ReadShard>,
     /// In a [bounded read](crate::KinesisStream::stop_at), the shards with work left: they have unsettled records, or
-    /// were not read up to the stop position. Empty after a clean close.
+    /// were not read up to the stop position. For a step after `take`, the shards with a failed record. Empty after a
+    /// clean close.
     pub unfinished: Vec<ShardId>,
-    /// Whether the stream ended because a bounded read reached its stop position.
+    /// In a bounded read, the shards that other instances still held, and had not finished.
+    pub held_by_others: Vec<PeerShard>,
+    /// Whether the stream ended because a bounded read reached its stop position in all shards.
     pub reached_stop: bool,
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) shortfall: Option<Shortfall>,
+}
+
+/// Why a job has failed (B6).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Shortfall {
+    /// Records have expired unread.
+    Gap,
+    NothingSucceeded,
+    /// The deadline has passed. Holds the description of the health at that time, unless that was good.
+    Deadline(Option<Arc<str>>),
+    /// A signal or the program has closed the subscription.
+    Stopped,
+    /// A step has ended the stream early, or the subscription was dropped or has failed.
+    CutShort,
+    /// All records were delivered, but some were not settled.
+    Unsettled,
+    StuckPeer,
+    /// A step after `take` has left a failed record behind.
+    FailedRecord,
 }
 
 impl CloseReport {
@@ -52,28 +86,82 @@ impl CloseReport {
         self.open.is_empty() && self.unsaved.is_empty() && self.unfinished.is_empty()
     }
 
-    /// Returns whether a [bounded read](crate::KinesisStream::stop_at) is done: it reached its stop position, and the
-    /// close was [clean](Self::is_clean).
-    ///
-    /// This does not cover the shards of other instances. It also ignores records that expired before they were read:
-    /// [`ErrorCounts::loss`](crate::ErrorCounts::loss) counts the errors that report such losses.
+    /// Returns whether a [bounded read](crate::KinesisStream::stop_at) has succeeded, and the close was
+    /// [clean](Self::is_clean).
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.reached_stop && self.is_clean()
+        self.reached_stop && self.shortfall.is_none() && self.is_clean()
+    }
+
+    /// Returns why the job has work left, and what to do about that.
+    pub(crate) fn advice(&self) -> String {
+        match &self.shortfall {
+            Some(Shortfall::Deadline(Some(health))) => format!(
+                "its deadline passed while it was {health}. Fix that cause or raise `deadline`, and run it again"
+            ),
+            Some(Shortfall::Deadline(None)) => "its deadline has passed. Run it again, or raise `deadline`".into(),
+            Some(Shortfall::Stopped) => "it was stopped. Run it again".into(),
+            Some(Shortfall::Unsettled) => {
+                "records were not settled in time, or failed after the stream had ended. Run \
+                                           it again, and settle each record as you go"
+                    .into()
+            }
+            Some(Shortfall::StuckPeer) => {
+                "another instance holds shards, but makes no progress. End that instance and \
+                                           run the job again, or raise `patience` if it is only slow"
+                    .into()
+            }
+            Some(Shortfall::FailedRecord) => {
+                "`take` ended the stream before a failed record could be retried, and the \
+                                              next run stops at the same record. End the job with `stop_at_tip()` \
+                                              instead, or `reject` the record"
+                    .into()
+            }
+            Some(Shortfall::CutShort | Shortfall::Gap | Shortfall::NothingSucceeded) | None => {
+                "the pipeline ended before the stream did, as after `take` or an error. Run it again".into()
+            }
+        }
     }
 }
 
 impl fmt::Display for CloseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "stream {}, consumer {}: closed", self.stream, self.consumer)?;
-        for (shards, description) in [(&self.open, "unsettled"), (&self.given_back, "given back")] {
-            for OpenShard { shard, deliveries, oldest } in shards {
-                write!(f, "; {deliveries} {description} in shard {shard}, the oldest is {oldest}")?;
-            }
+        let Self { stream, consumer, acknowledged, set_aside, left, .. } = self;
+        write!(f, "stream {stream}, consumer {consumer}: closed")?;
+        write!(f, "; {acknowledged} acknowledged, {set_aside} set aside, {left} left")?;
+        if self.shortfall == Some(Shortfall::Gap) {
+            f.write_str("; unread records may be lost")?;
         }
-        self.unfinished.iter().try_for_each(|shard| write!(f, "; shard {shard} is unfinished"))?;
-        self.unsaved.iter().try_for_each(|shard| write!(f, "; the checkpoint of shard {shard} may not be stored"))
+        for (shards, state) in [(&self.open, "unsettled"), (&self.given_back, "given back")] {
+            write_first(f, shards, |OpenShard { shard, deliveries, oldest }| {
+                format!("{deliveries} {state} in shard {shard}, the oldest is {oldest}")
+            })?;
+        }
+        write_first(f, &self.unfinished, |shard| format!("shard {shard} is unfinished"))?;
+        write_first(f, &self.held_by_others, |PeerShard { shard, owner }| {
+            format!("shard {shard} is held by {}", owner.escape_debug())
+        })?;
+        write_first(f, &self.unsaved, |shard| format!("the checkpoint of shard {shard} may not be stored"))
     }
+}
+
+/// Writes the descriptions of the first few `shards`, and the number of the others.
+fn write_first<T>(f: &mut fmt::Formatter<'_>, shards: &[T], describe: impl Fn(&T) -> String) -> fmt::Result {
+    const MAX_NAMED: usize = 3;
+    shards.iter().take(MAX_NAMED).try_for_each(|shard| write!(f, "; {}", describe(shard)))?;
+    if shards.len() > MAX_NAMED { write!(f, ", and {} more like it", shards.len() - MAX_NAMED) } else { Ok(()) }
+}
+
+/// A shard that another instance holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct PeerShard {
+    /// The id of the shard.
+    pub shard: ShardId,
+    /// The owner id of that instance.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::util::serialized::arc_str"))]
+    pub owner: Arc<str>,
 }
 
 /// How far a subscription read a shard.
@@ -111,17 +199,22 @@ mod tests {
     #[test]
     fn a_report_is_one_line_that_names_what_was_left_behind() {
         let mut report = CloseReport::new(&"quakes".into(), &"archive".into());
-        assert_eq!(report.to_string(), "stream quakes, consumer archive: closed");
+        (report.acknowledged, report.set_aside, report.left) = (7, 1, 3);
+        assert_eq!(report.to_string(), "stream quakes, consumer archive: closed; 7 acknowledged, 1 set aside, 3 left");
         let open = |deliveries, oldest: &str| OpenShard { shard: "a".into(), deliveries, oldest: oldest.into() };
         report.given_back.push(open(2, "5"));
         assert!(report.is_clean());
         report.open.push(open(1, "4"));
         assert!(!report.is_clean());
         report.unsaved.push("b".into());
+        report.held_by_others.push(PeerShard { shard: "c".into(), owner: "last\nnight".into() });
+        report.unfinished.extend(["d", "e", "f", "g", "h"].map(ShardId::from));
         assert_eq!(
             report.to_string(),
-            "stream quakes, consumer archive: closed; 1 unsettled in shard a, the oldest is 4; 2 given back in shard \
-             a, the oldest is 5; the checkpoint of shard b may not be stored"
+            "stream quakes, consumer archive: closed; 7 acknowledged, 1 set aside, 3 left; 1 unsettled in shard a, the \
+             oldest is 4; 2 given back in shard a, the oldest is 5; shard d is unfinished; shard e is unfinished; \
+             shard f is unfinished, and 2 more like it; shard c is held by last\\nnight; the checkpoint of shard b may \
+             not be stored"
         );
     }
 }

@@ -158,7 +158,7 @@ async fn forward_passes_a_record_that_is_too_large_for_its_target_to_the_dead_le
             (Outgoing::new("key", delivery.payload().repeat(times)), Acker::from(delivery))
         });
         copies.forward(broker.publisher().sink("out").unwrap().sink_err_into()).await.unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
     }
     let stored: Vec<_> = kinesis.records("out", SHARD).await.into_iter().map(|record| record.data).collect();
     assert_eq!(stored, [b"a", b"b"]);

@@ -408,7 +408,7 @@ async fn two_consumers_on_one_file_both_see_every_record_and_each_resumes_at_its
             let broker = broker(&kinesis, store.clone()).consumer(consumer).connect().await.unwrap();
             let mut subscription = broker.subscribe(quick()).await.unwrap();
             assert_eq!(texts(&mut subscription, to - from).await, numbers(from, to), "consumer {consumer}");
-            broker.shutdown().await;
+            broker.shutdown().await.unwrap();
         }
         begins = ends;
     }
@@ -427,7 +427,7 @@ async fn a_restarted_consumer_with_the_same_owner_id_takes_its_leases_back_befor
         assert_eq!(texts(&mut subscription, 2).await, numbers(0, 2));
         // The file as it would be if the process were killed now.
         fs::copy(folder.file(), &before).unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
     }
     let store = EmbeddedLeaseStore::open(before).unwrap();
     assert_eq!(rows(&store).await[0].owner.as_deref(), Some("archive"));

@@ -25,7 +25,7 @@ async fn assert_exported(render: impl Fn() -> String + Send + Sync) {
     broker.publisher().publish("s", Outgoing::new("k", "quake")).await.unwrap();
     let mut subscription = broker.subscribe(quick("s").consumer("c")).await.unwrap();
     record(&mut subscription).await.ack();
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     eventually("the last export", async || render().contains(r#"health="ended"} 1"#)).await;
     let page = render();
     for expected in LINES {

@@ -270,7 +270,7 @@ async fn a_pipeline_from_stream_to_stream_restarts_after_a_sink_failure_without_
             Err(error) => assert!(is_denied && matches!(error, KinesisError::Denied { .. }), "{error}"),
             Ok(((), report)) => assert!(!is_denied && report.is_clean(), "{report:?}"),
         }
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
     }
     assert_eq!(denied.hits(), 1);
     let mut numbers: Vec<usize> = Vec::new();

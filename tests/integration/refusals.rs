@@ -332,7 +332,7 @@ async fn a_publisher_works_only_between_connect_and_shutdown_and_says_so() {
     early.publish(STREAM, Outgoing::new("key", "payload")).await.unwrap();
     clone.publisher().publish(STREAM, Outgoing::new("key", "payload")).await.unwrap();
 
-    connected.shutdown().await;
+    connected.shutdown().await.unwrap();
     for publisher in [early, clone.publisher()] {
         let error = publisher.publish(STREAM, Outgoing::new("key", "payload")).await.unwrap_err();
         assert!(matches!(error, KinesisError::NotConnected), "{error}");
@@ -348,10 +348,10 @@ async fn a_clone_keeps_the_connection_open_until_it_is_shut_down() {
     let broker = broker(&kinesis);
     let publisher = broker.publisher();
     let (one, other) = (broker.clone().connect().await.unwrap(), broker.connect().await.unwrap());
-    assert_eq!(one.shutdown().await, []);
+    assert_eq!(one.shutdown().await.unwrap(), []);
     let quakes = other.subscribe(STREAM).await.unwrap();
     publisher.publish(STREAM, Outgoing::new("key", "payload")).await.unwrap();
-    let reports = other.shutdown().await;
+    let reports = other.shutdown().await.unwrap();
     assert_eq!((reports.len(), &*reports[0].stream, reports[0].is_clean()), (1, STREAM, true));
     let error = publisher.publish(STREAM, Outgoing::new("key", "payload")).await.unwrap_err();
     assert!(matches!(error, KinesisError::NotConnected), "{error}");

@@ -118,7 +118,7 @@ async fn a_seek_after_shutdown_returns_not_connected() {
     let subscription = broker.subscribe(quick("stream")).await.unwrap();
     let seeker = subscription.seeker();
     seeker.seek(KinesisPosition::horizon()).await.unwrap();
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     let refused = seeker.seek(KinesisPosition::horizon()).await.unwrap_err();
     assert!(matches!(refused, KinesisError::NotConnected), "{refused}");
 }

@@ -141,7 +141,8 @@ async fn a_stop_makes_no_lookup_time_out_under_try_for_each_chunk() {
         Batch::from_iter(after(seconds(4), rows).await).ack();
         Ok(())
     };
-    rows.buffer_unordered(64).try_chunks_timeout(5_000, seconds(60)).try_for_each_chunk(write).await.unwrap();
+    let rows = rows.buffer_unordered(64).err_into::<anyhow::Error>();
+    rows.try_chunks_timeout(5_000, seconds(60)).try_for_each_chunk(write).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,6 +167,6 @@ async fn chunks_do_not_keep_the_dead_letter_function_of_a_dropped_subscription()
     while let Some(rows) = chunks.try_next().await.unwrap() {
         Batch::from_iter(rows).ack();
     }
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     timeout(seconds(100), writer.count()).await.unwrap();
 }

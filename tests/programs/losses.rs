@@ -45,7 +45,7 @@ fn end(result: Result<(), KinesisError>) -> End {
 async fn run(shard: &Shard, at: u64, program: impl AsyncFnOnce(Subscription) -> Result<(), KinesisError>) -> End {
     let broker = shard.connect(at, shard.leases.clone()).await;
     let result = program(broker.subscribe(job()).await.unwrap()).await;
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     end(result)
 }
 
@@ -70,7 +70,7 @@ async fn write(broker: ConnectedKinesisBroker, database: &MemoryDatabase, stream
         io::Result::Ok(())
     };
     let result = Box::pin(async { sink.write(broker.subscribe(sink.resume(stream)).await?, insert).await }).await;
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     (end(result), written.into_inner())
 }
 

@@ -27,7 +27,7 @@ async fn run_job(kinesis: &Lineage, at: u64, leases: &MemoryLeaseStore) -> Resul
         record?.ack();
         count += 1;
     }
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     Ok(count)
 }
 
@@ -66,7 +66,7 @@ async fn serve(
         seen
     });
     let items = items.collect().await;
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     items
 }
 

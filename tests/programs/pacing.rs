@@ -36,7 +36,7 @@ async fn run(
     };
     let batches = records.batches(100).unwrap();
     batches.process(8, |batch| write(batch.deliveries()[0].payload()[7], batch.len())).await.unwrap();
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     (stored.into_inner().unwrap(), began.elapsed().as_secs())
 }
 

@@ -28,7 +28,7 @@ async fn stopped(shards: u64, has_crashed: bool) -> World {
     if has_crashed {
         process.kill();
     }
-    process.broker.shutdown().await;
+    process.broker.shutdown().await.unwrap();
     world
 }
 
@@ -47,7 +47,7 @@ async fn serve(world: &World, is_tolerant: bool) -> u64 {
             Err(_) => break,
         }
     }
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     count
 }
 
@@ -114,7 +114,7 @@ async fn a_row_without_a_creation_time_does_not_end_a_later_shard_of_its_id() {
         let broker = world.start().await.broker;
         let job = broker.subscribe(latest().stop_at_tip()).await.unwrap();
         job.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
         world.add(Some(0), [1, 2]).await;
         assert_eq!(serve(&world, true).await, 2 * BACKLOG, "creation time: {has_creation_time}");
     }
@@ -131,7 +131,7 @@ async fn a_job_that_acknowledges_before_it_writes_gets_its_records_in_one_of_two
             let stream = if is_tolerant { latest() } else { with_errors() };
             let records = broker.subscribe(stream.stop_at_tip()).await.unwrap();
             written += records.map_ok(Delivery::ack).try_fold(0, async |rows, ()| Ok(rows + 1)).await.unwrap_or(0);
-            broker.shutdown().await;
+            broker.shutdown().await.unwrap();
         }
         assert_eq!(written, 2 * BACKLOG, "tolerant: {is_tolerant}");
     }

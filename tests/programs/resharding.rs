@@ -36,7 +36,7 @@ async fn catches_up(stream: KinesisStream, stop: u64) {
         let broker = kinesis.connect(from, leases.clone()).await;
         let records = broker.subscribe(stream.clone()).await.unwrap().close_on(sleep(seconds(to - from)));
         records.handle(4, store).await.unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
         assert!(kinesis.now() <= to + 2, "the stop at {to} s has lasted until {} s", kinesis.now());
     }
     let mut stored = stored.into_inner();

@@ -65,7 +65,7 @@ impl World {
             Chunks | Sets => records.try_chunks_timeout(50, seconds(1)).try_for_each(write_chunk).boxed_local(),
         };
         run.await.unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
     }
 
     /// Asserts that at most so many records are still missing, and so many were stored again.

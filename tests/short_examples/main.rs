@@ -7,6 +7,7 @@ mod failover;
 mod glue;
 mod mixed;
 mod nginx;
+mod nightly;
 mod outage_recipes;
 mod pager;
 mod pipeline;

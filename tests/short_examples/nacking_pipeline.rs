@@ -34,7 +34,7 @@ async fn main() -> anyhow::Result<()> {
             Ok(())
         })
         .await;
-    broker.shutdown().await; // Stores the progress, also after an error.
+    broker.shutdown().await?; // Stores the progress, also after an error.
     consumed
 }
 

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 const BATCHES: &str = include_str!("../../examples/batches.rs");
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
-const EXAMPLES: [(&str, &str); 12] = [
+const NIGHTLY: &str = include_str!("../../examples/nightly.rs");
+const EXAMPLES: [(&str, &str); 13] = [
     ("batches", BATCHES),
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
     ("glue", include_str!("../../examples/glue.rs")),
     ("logs_to_files", include_str!("../../examples/logs_to_files.rs")),
     ("mysql", include_str!("../../examples/mysql.rs")),
+    ("nightly", NIGHTLY),
     ("postgres", include_str!("../../examples/postgres.rs")),
     ("sqlite", include_str!("../../examples/sqlite.rs")),
     ("sqlx", include_str!("../../examples/sqlx.rs")),
@@ -90,6 +92,11 @@ fn the_readme_shows_three_examples_and_their_dependencies() {
         let needed = needed.trim_end_matches([']', ' ', '}']);
         assert!(block(readme, "toml").iter().any(|line| line.starts_with(needed)), "the README lacks {needed}");
     }
+}
+
+#[test]
+fn the_guide_on_jobs_shows_the_nightly_example() {
+    assert_eq!(block(include_str!("../../docs/jobs.md"), "rust,no_run"), Vec::from_iter(code(NIGHTLY).lines()));
 }
 
 #[test]

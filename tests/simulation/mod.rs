@@ -9,6 +9,7 @@ mod bystanders;
 #[cfg(feature = "cloudwatch-metrics")]
 mod cloudwatch;
 mod connections;
+mod jobs;
 mod leases;
 mod lifecycle;
 mod model;

@@ -6,7 +6,7 @@ mod first_start;
 mod forced_start;
 mod from_rows;
 mod host_clock;
-mod lost_checkpoints;
+pub(super) mod lost_checkpoints;
 mod opening;
 mod opening_position;
 mod recreated_streams;

@@ -187,7 +187,7 @@ async fn a_replay_from_before_the_retention_warns() {
         (stream().start_at(ago(23)), 30, false),
         (stream().start_at(ago(25)), 23, false),
         (stream().start_at(KinesisPosition::horizon()), 30, false),
-        (stream().initial_position(ago(25)).stop_at(ago(1)), 30, true),
+        (stream().initial_position(KinesisPosition::ago(Duration::from_mins(1_445))).stop_at(ago(1)), 30, true),
         (stream().initial_position(ago(25)), 30, false),
     ];
     for (row, (stream, age, warns)) in table.into_iter().enumerate() {

@@ -103,7 +103,8 @@ impl<'a> Fetcher<'a> {
         let stream = stream.read_limit(1).stop_at(KinesisPosition::after(shard.clone(), number.clone()));
         log::suppress_unread_warnings();
         let record = first_if_matching(broker.subscribe(stream).await?, wanted).await;
-        broker.shutdown().await;
+        // The read is dropped at its first record, and so counts as incomplete.
+        _ = broker.shutdown().await;
         record
     }
 }

@@ -196,7 +196,7 @@ async fn next(records: &mut Subscription, count: usize) -> Vec<String> {
 async fn settle(site: &Site, count: usize) -> Vec<String> {
     let broker = site.broker("first").await;
     let payloads = next(&mut subscribe(&broker).await, count).await;
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     payloads
 }
 
@@ -253,7 +253,7 @@ async fn leases_show_who_reads_and_lag_shows_how_far_behind() {
     assert_eq!(fields(&leases, "owner"), ["worker-1", "worker-1"]);
     assert_eq!(fields(&leases, "lag_seconds"), [0.0, 0.0]);
     assert!(site.run("lag --max 5min").await.done().starts_with("LAG  SHARD"));
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     let leases = site.run("leases --watch 0s").await.done();
     assert!(leases.lines().skip(1).all(|line| line.contains("  free   -      ")), "{leases}");
 
@@ -357,7 +357,7 @@ async fn lag_counts_a_shard_that_no_instance_reads() {
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     let behind = site.run("lag --max 1s").await.failed(4);
     assert!(behind.starts_with("error: shardId-00000000000"), "{behind}");
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
 }
 
 // A3, E2
@@ -380,7 +380,7 @@ async fn a_reset_moves_a_consumer_that_runs_only_if_forced() {
     assert_eq!(next(&mut records, 4).await, ["a", "b", "c", "d"]);
     site.put(&["e"]).await;
     assert_eq!(next(&mut records, 1).await, ["e"]);
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
 }
 
 /// Resets a consumer whose sink holds all records.
@@ -398,7 +398,7 @@ async fn reset_under_a_sink(site: &Site) {
             payload
         };
         let written: Vec<_> = broker.subscribe(stream).await.unwrap().map_ok(write).try_collect().await.unwrap();
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
         assert_eq!(written, expected);
     };
     read(&["a", "b"]).await;
@@ -437,7 +437,7 @@ async fn a_reset_reads_closed_shards_again_before_their_children() {
     next(&mut records, 4).await;
     site.run("reset --to horizon --apply --force").await.done();
     assert_eq!([next(&mut records, 2).await, next(&mut records, 2).await], [["a", "b"], ["c", "d"]]);
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
 
     // To the second record of the parent: its children are read again as well.
     let stored = site.kinesis.records(STREAM, "shardId-000000000000").await;

@@ -44,7 +44,7 @@ mod anywhere {
         assert_eq!(next(&mut records, 4).await, ["a", "b", "c", "d"]);
         let freed = site.run("release --owner worker-1 --apply --force --json").await.json();
         assert_eq!(fields(&freed, "applied"), [true, true]);
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
 
         site.kinesis.create_stream("returns", 1).await;
         let hint = site.run_on("returns", "leases --watch 0s").await.err;

@@ -7,7 +7,7 @@
 //! are finished.
 
 use std::{
-    fmt, mem,
+    fmt,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     task::{Context, Poll, ready},
@@ -234,14 +234,14 @@ where
                 Err(panic) => *this.panic = Some(panic),
             }
             input.abandon();
-            mem::swap(this.input, input);
+            *this.input = input.take();
             this.pipeline.set(None);
         }
         let outcome = ready!(this.input.poll_outcome(cx));
         if let Some(panic) = this.panic.take() {
             resume_unwind(panic);
         }
-        Poll::Ready(this.error.take().map_or(outcome, Err))
+        Poll::Ready(this.input.end_with(this.error.take().map_or(Ok(()), Err)).and(outcome))
     }
 }
 

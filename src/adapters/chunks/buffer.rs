@@ -14,7 +14,7 @@ use futures::Stream;
 
 use super::open_chunk::OpenChunk;
 use crate::{
-    delivery::step::{FlushRequests, MAX_WAITING_ITEMS, StepInput, StepRole, cancel_calls, poll_scope},
+    delivery::step::{FlushRequests, MAX_WAITING_ITEMS, StepInput, cancel_calls, poll_scope},
     util::yielding::YieldPoint,
 };
 
@@ -34,8 +34,7 @@ pub(in crate::adapters) struct ChunkBuffer<T, E> {
 impl<T, E> ChunkBuffer<T, E> {
     /// Creates the buffer of a step that makes one call for each chunk. It takes over the open chunk, the pending
     /// `error` and the end-of-source flag from the chunking adapter that the step replaces.
-    pub(super) fn new(role: StepRole, open_chunk: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
-        let mut input = StepInput::new(role);
+    pub(super) fn new(mut input: StepInput, open_chunk: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
         input.has_ended = has_ended;
         Self {
             input,

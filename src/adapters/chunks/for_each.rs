@@ -13,6 +13,7 @@ use pin_project::{pin_project, pinned_drop};
 use super::buffer::ChunkBuffer;
 use crate::{
     delivery::step::{CallLimit, poll_scope},
+    error::KinesisError,
     util::yielding::YieldPoint,
 };
 
@@ -30,14 +31,21 @@ where
     S: Stream<Item = Result<T, E>>,
     F: FnMut(Vec<T>) -> Fut,
     Fut: TryFuture<Ok = (), Error = E>,
+    E: From<KinesisError>,
 {
     type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let result = ready!(this.calls.as_mut().poll_run(identity, this.f, cx));
-        this.calls.cancel();
-        Poll::Ready(result)
+        if this.calls.source.is_some() {
+            let result = match this.calls.as_mut().poll_run(identity, this.f, cx) {
+                Poll::Ready(result) => result,
+                Poll::Pending => ready!(this.calls.as_mut().poll_job_overdue(cx)),
+            };
+            this.calls.as_mut().cancel();
+            this.calls.buffer.input.end_with(result)?;
+        }
+        this.calls.project().buffer.input.poll_job_outcome(cx).map_err(E::from)
     }
 }
 
@@ -86,6 +94,16 @@ pub(super) struct ChunkCalls<S, T, E, Fut> {
 impl<S, T, E, Fut> ChunkCalls<S, T, E, Fut> {
     pub(super) fn new(source: S, buffer: ChunkBuffer<T, E>) -> Self {
         Self { source: Some(source), call: None, buffer }
+    }
+
+    /// Returns `Ready` once a bounded read has outlasted the drain of its close, so that a call that hangs cannot keep
+    /// the job from ending at its deadline. The result is the source's error, if any.
+    fn poll_job_overdue(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        let this = self.project();
+        if !this.buffer.input.reads_only_ranges() {
+            return Poll::Pending;
+        }
+        this.buffer.input.poll_drain_expired(this.call.is_some(), cx).map(|()| this.buffer.take_failure())
     }
 
     /// Drops the source, the running call and the waiting items, without acknowledging any record.

@@ -8,7 +8,16 @@ use tokio::{
 
 use super::*;
 
-type Item = Result<u32, &'static str>;
+type Item = Result<u32, Failure>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Failure(&'static str);
+
+impl From<KinesisError> for Failure {
+    fn from(error: KinesisError) -> Self {
+        panic!("no test reads a subscription: {error}")
+    }
+}
 
 const LIMIT: Duration = Duration::from_millis(50);
 
@@ -59,9 +68,17 @@ async fn the_last_chunk_is_yielded_at_once_and_the_stream_then_stays_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn an_error_is_yielded_after_the_items_before_it_and_the_stream_continues() {
-    let items = [Ok(0), Ok(1), Err("one"), Err("two"), Ok(2), Ok(3), Ok(4), Err("three"), Ok(5)];
+    let items =
+        [Ok(0), Ok(1), Err(Failure("one")), Err(Failure("two")), Ok(2), Ok(3), Ok(4), Err(Failure("three")), Ok(5)];
     let chunks = stream::iter(items).try_chunks_timeout(3, LIMIT);
-    let expected = [Ok(numbers(0..2)), Err("one"), Err("two"), Ok(numbers(2..5)), Err("three"), Ok(numbers(5..6))];
+    let expected = [
+        Ok(numbers(0..2)),
+        Err(Failure("one")),
+        Err(Failure("two")),
+        Ok(numbers(2..5)),
+        Err(Failure("three")),
+        Ok(numbers(5..6)),
+    ];
     assert_eq!(chunks.collect::<Vec<_>>().await, expected);
 }
 
@@ -69,14 +86,14 @@ async fn an_error_is_yielded_after_the_items_before_it_and_the_stream_continues(
 async fn a_chunk_in_front_of_an_error_does_not_wait() {
     let (sender, source) = channel();
     let mut chunks = source.try_chunks_timeout(9, LIMIT);
-    for item in [Ok(0), Err("gone")] {
+    for item in [Ok(0), Err(Failure("gone"))] {
         sender.send(item).unwrap();
     }
     let start = Instant::now();
     assert_eq!((chunks.next().await, start.elapsed()), (Some(Ok(numbers(0..1))), Duration::ZERO));
     drop(sender);
     assert!(!chunks.is_terminated());
-    assert_eq!((chunks.next().await, chunks.next().await), (Some(Err("gone")), None));
+    assert_eq!((chunks.next().await, chunks.next().await), (Some(Err(Failure("gone"))), None));
     assert!(chunks.is_terminated());
 }
 
@@ -97,8 +114,8 @@ async fn a_chunk_without_a_time_limit_waits_until_it_is_full_and_one_of_no_items
 
 /// The chunks that get a call of a second, and the result.
 async fn calls<S: Stream<Item = Item> + Send>(
-    chunks: TryChunksTimeout<S, u32, &'static str>,
-) -> (Vec<Vec<u32>>, Result<(), &'static str>) {
+    chunks: TryChunksTimeout<S, u32, Failure>,
+) -> (Vec<Vec<u32>>, Result<(), Failure>) {
     let mut seen = Vec::new();
     let result = chunks.try_for_each_chunk(|chunk| {
         seen.push(chunk);
@@ -133,9 +150,9 @@ async fn a_stream_that_was_polled_before_keeps_its_open_chunk_its_error_and_its_
     drop(sender);
     assert_eq!(calls(chunks).await, (vec![numbers(0..2)], Ok(())));
 
-    let mut chunks = stream::iter([Ok(0), Err("gone"), Ok(1)]).try_chunks_timeout(3, LIMIT);
+    let mut chunks = stream::iter([Ok(0), Err(Failure("gone")), Ok(1)]).try_chunks_timeout(3, LIMIT);
     assert_eq!(chunks.next().await, Some(Ok(numbers(0..1))));
-    assert_eq!(calls(chunks).await, (Vec::new(), Err("gone")));
+    assert_eq!(calls(chunks).await, (Vec::new(), Err(Failure("gone"))));
 
     // `unfold` panics if it is polled after its end.
     let mut chunks = stream::unfold((), async |()| None::<(Item, ())>).boxed().try_chunks_timeout(3, LIMIT);
@@ -155,10 +172,10 @@ async fn a_source_that_cannot_hold_back_is_read_up_to_a_bound() {
 // B15
 #[tokio::test(start_paused = true)]
 async fn after_an_error_such_a_source_is_read_up_to_that_bound() {
-    for later in [Ok(1), Err("later")] {
+    for later in [Ok(1), Err(Failure("later"))] {
         let mut taken = 0;
-        let source = stream::iter([Ok(0), Err("first")]).chain(stream::repeat(later).inspect(|_| taken += 1));
-        assert_eq!(calls(source.try_chunks_timeout(3, LIMIT)).await, (vec![numbers(0..1)], Err("first")));
+        let source = stream::iter([Ok(0), Err(Failure("first"))]).chain(stream::repeat(later).inspect(|_| taken += 1));
+        assert_eq!(calls(source.try_chunks_timeout(3, LIMIT)).await, (vec![numbers(0..1)], Err(Failure("first"))));
         assert_eq!(taken, 10_000);
     }
 }

@@ -29,6 +29,7 @@ use crate::{
         Delivery,
         step::{StepInput, StepRole},
     },
+    error::KinesisError,
     util::{timer::Timer, yielding::YieldPoint},
 };
 
@@ -97,8 +98,7 @@ where
     /// at most `drain_timeout`. If the error carries a record, that record stays unsettled, and is delivered again
     /// after a restart. If the rows come through a channel, the error also closes the subscriptions.
     ///
-    /// `Ok` does not mean that a bounded read was complete: check
-    /// [`CloseReport::is_complete`](crate::CloseReport::is_complete).
+    /// A [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range returns its error at the end.
     ///
     /// # Cancel safety
     ///
@@ -115,9 +115,9 @@ where
         Fut: Future<Output = Result<R, X>>,
         R: Into<BatchFailures>,
         X: Display,
+        E: From<KinesisError>,
     {
-        let (source, mut buffer) = self.into_buffer(StepRole::ProcessChunks);
-        buffer.input.set_length(source.size_hint().1);
+        let (source, buffer) = self.into_buffer(StepRole::ProcessChunks);
         ProcessChunks {
             source: Some(source),
             buffer,
@@ -312,21 +312,25 @@ where
     Fut: Future<Output = Result<R, X>>,
     R: Into<BatchFailures>,
     X: Display,
+    E: From<KinesisError>,
 {
     type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let started_at = Instant::now();
-        let polled = this.poll_phases(cx);
-        this.buffer.input.record_busy_since(started_at);
-        if polled.is_pending() {
-            this.buffer.input.set_saturated(this.writer.is_busy());
-            return Poll::Pending;
+        if this.source.is_some() {
+            let started_at = Instant::now();
+            let polled = this.poll_phases(cx);
+            this.buffer.input.record_busy_since(started_at);
+            if polled.is_pending() {
+                this.buffer.input.set_saturated(this.writer.is_busy());
+                return Poll::Pending;
+            }
+            let result = this.buffer.take_failure();
+            this.cancel();
+            this.buffer.input.end_with(result)?;
         }
-        let result = this.buffer.take_failure();
-        this.cancel();
-        Poll::Ready(result)
+        this.buffer.input.poll_job_outcome(cx).map_err(E::from)
     }
 }
 

@@ -8,6 +8,7 @@ use tokio::{
 use crate::{
     coordination::planner::PlannerStart,
     error::KinesisError,
+    position::stop::StopPoint,
     position::{
         KinesisPosition, Position, RequestedPosition, StartSettings,
         service_now::ServiceNow,
@@ -54,10 +55,12 @@ impl StreamStartInfo {
     pub(super) fn planner_start(
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,
+        stop: Option<StopPoint>,
     ) -> PlannerStart {
         let tip = tip_timestamp(self.service_now.at_least);
         let initial = ResolvedStart::new(initial, is_initial_ago, tip);
         PlannerStart {
+            stop: stop.map(|stop| (stop, self.service_now.at_least)),
             created: self.created,
             initial,
             forced: forced.map(|forced| ResolvedStart::new(forced, false, tip)),

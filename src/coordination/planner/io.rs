@@ -21,7 +21,7 @@ use crate::{
         start::{OpeningPosition, ResolvedStart},
     },
     reading::reader::SinkClaimMode,
-    state::{service::siblings::LeaseShares, shard::ShardView},
+    state::{job::RangeProgress, service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
 };
 
@@ -77,6 +77,8 @@ pub(crate) struct LocalState {
     /// The common origin from which the subscriptions to all these streams schedule their routine passes, so that they
     /// can share table reads. `None` if there is only one stream.
     pub(crate) schedule_origin: Option<Instant>,
+    /// A time that the service's clock has reached, in Unix milliseconds.
+    pub(crate) service_time: Option<i64>,
     /// The kinds of work that are currently failing, each with how it can recover.
     pub(crate) failures: Vec<(SubscriptionWork, Recovery)>,
 }
@@ -134,8 +136,9 @@ pub(crate) enum PlannerAction {
     /// Clear any recorded failure of this kind of work. No such calls are being made, so no success would ever clear
     /// it.
     ClearFailure(SubscriptionWork),
-    /// Set whether a bounded read has read all its records.
+    /// Set whether a bounded read has read all records of this instance's shards.
     SetAllRead(bool),
+    SetRangeProgress(RangeProgress),
     CompleteSeek(Result<(), KinesisError>),
     /// Reply with `PlannerInput::PassEnded`, because all earlier actions of the pass have been performed.
     EndPass,

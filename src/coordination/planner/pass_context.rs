@@ -96,7 +96,8 @@ impl PassContext<'_> {
     }
 
     /// Returns whether a bounded read has read everything that this instance is responsible for. A shard that has
-    /// reached its stop position counts as being at its tip. The subscription ends only once this holds.
+    /// reached its stop position counts as being at its tip. The subscription ends only once this holds, and
+    /// the other instances have [finished theirs](super::peer_wait).
     ///
     /// The stream then ends once it has delivered all records. It also waits for dead letters, including any in flight:
     /// if such a write failed during the drain, its record would start over at the next start.

@@ -52,7 +52,7 @@ pub(super) struct LeaseTable {
     /// When the rows arrived. All queries about the rows are evaluated as of this time.
     pub(super) read_at: Instant,
     /// The time between the last two reads that does not count toward expiry and other timeouts.
-    unobserved: UnobservedTime,
+    pub(super) unobserved: UnobservedTime,
     reads: TableReadTracker,
     expiry: ExpiryTracker,
     requests: PendingHandOvers,

@@ -42,6 +42,8 @@ pub(crate) struct StepInput {
     pub(crate) role: StepRole,
     pub(crate) drain_policy: DrainPolicy,
     id: StepId,
+    /// Whether the step ends the pipeline, and returns the outcome of a job among its sources (B6).
+    reports_outcome: bool,
     hold_back: HoldBack,
     sources: Vec<SourceSubscription>,
     /// Whether the input may be a channel that is still open, into which the program could feed further subscriptions.
@@ -64,6 +66,7 @@ impl StepInput {
             role,
             drain_policy: DrainPolicy::default(),
             id: StepId::unique(),
+            reports_outcome: role == StepRole::Handle,
             hold_back: HoldBack::default(),
             sources: Vec::new(),
             may_be_channel: true,
@@ -74,6 +77,17 @@ impl StepInput {
             slow_drain: SlowDrainWarning::Inactive,
             timer: Timer::default(),
         }
+    }
+
+    /// Declares that the step ends the pipeline, and returns the result of
+    /// [`poll_job_outcome`](Self::poll_job_outcome). A bounded read then ends its stream without that error.
+    pub(crate) fn reporting_outcome(self) -> Self {
+        Self { reports_outcome: true, ..self }
+    }
+
+    /// Takes the input out of a pipeline that is about to be dropped.
+    pub(crate) fn take(&mut self) -> Self {
+        mem::replace(self, Self::new(self.role))
     }
 
     /// Sets the maximum number of items that the input will yield, which is the upper bound of its `size_hint`, or
@@ -252,17 +266,24 @@ impl StepInput {
     /// delivery.
     #[cold]
     fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
-        // A sink may outlive any number of subscriptions, so remove closed subscriptions from the list. Only `handle`
-        // keeps them, because it needs their close reports.
+        // A sink may outlive any number of subscriptions, so remove closed subscriptions from the list, unless
+        // the step has to report their failure. Only `handle` keeps all, because it needs their close reports.
         if self.role == StepRole::Handle {
             context.pipeline.ends_in_handle.store(true, Relaxed);
         } else {
-            self.sources.retain(|source| !source.context.lifecycle.is_over());
+            self.sources.retain(|SourceSubscription { context, reporting, .. }| {
+                !context.lifecycle.is_over() || reporting.is_some() && context.job_outcome().is_err()
+            });
         }
         if self.role == StepRole::ProcessChunks {
             context.pipeline.ends_in_process_chunks.store(true, Relaxed);
         }
-        self.sources.push(SourceSubscription::new(context, is_polled));
+        let mut source = SourceSubscription::new(context, is_polled);
+        if self.reports_outcome {
+            source.reporting = Some(context.job.add_reporting_step());
+            context.job.is_counted.fetch_or(self.drain_policy.has_known_length, Relaxed);
+        }
+        self.sources.push(source);
         self.close_waker = None;
     }
 
@@ -364,6 +385,7 @@ impl StepInput {
             }
             ready!(self.timer.poll(at, cx));
         }
+        self.contexts().for_each(|context| context.job.has_cancelled_calls.store(true, Relaxed));
         // The warning also counts the items of upstream steps, which are abandoned too. Withdraw this step's items from
         // the announced total, so that they are counted only once.
         self.announce_end(0);
@@ -485,6 +507,33 @@ impl StepInput {
         for context in self.contexts().filter(|context| context.lifecycle.is_running()) {
             context.close_because(cause);
         }
+    }
+
+    /// Returns whether the step knows its subscriptions, and all of them are bounded reads.
+    pub(crate) fn reads_only_ranges(&self) -> bool {
+        !self.sources.is_empty() && self.contexts().all(|context| context.settings.must_reach_stop)
+    }
+
+    /// Returns whether a bounded read among the sources has failed, and only its stream can tell the program so.
+    pub(crate) fn has_unreported_outcome(&self) -> bool {
+        self.contexts().any(|context| !context.job.has_reporting_step() && context.job_outcome().is_err())
+    }
+
+    /// Notes whether the last step of a pipeline ends with an error of its input or its calls, and returns `result`.
+    pub(crate) fn end_with<E>(&self, result: Result<(), E>) -> Result<(), E> {
+        self.contexts().for_each(|context| _ = context.job.has_step_failed.fetch_or(result.is_err(), Relaxed));
+        result
+    }
+
+    /// Waits until the jobs among the sources have finished closing, and returns the first failure among them. Call
+    /// this after dropping the source: a subscription that still runs then was only lent to the step, and is ignored.
+    pub(crate) fn poll_job_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
+        for source in &mut self.sources {
+            if source.context.is_job() && !source.context.lifecycle.is_running() {
+                ready!(source.poll_closed(cx));
+            }
+        }
+        Poll::Ready(self.contexts().try_for_each(SubscriptionContext::job_outcome))
     }
 
     /// Waits until all subscriptions have closed, and returns the first failure among them, if any. Used by `handle`.

@@ -17,6 +17,7 @@ use crate::{
     error::{KinesisError, service::StoreError},
     state::{
         context::SubscriptionContext,
+        job::ReportingStep,
         lifecycle::{CloseCause, input_end::InputEndGuard},
     },
     types::close_report::CloseReport,
@@ -40,6 +41,8 @@ pub(super) struct SourceSubscription {
     pub(super) saturation: Option<StopwatchGuard>,
     pub(super) open_read: Option<OpenReadGuard>,
     pub(super) chunk_call: Option<WatchedChunkCall>,
+    /// Set if the step will return the subscription's outcome, so that the stream need not yield it.
+    pub(super) reporting: Option<ReportingStep>,
     /// The step's waker for waiting shards. `None` until the step first [listens](Self::listen_for_waiting_shards).
     listener: Option<Arc<AtomicWaker>>,
 }
@@ -62,6 +65,7 @@ impl SourceSubscription {
             saturation: None,
             open_read: None,
             chunk_call: None,
+            reporting: None,
             listener: None,
         }
     }
@@ -111,18 +115,22 @@ impl SourceSubscription {
         report.reached_stop || is_dropped && report.open.is_empty() && self.context.lifecycle.close_request().is_none()
     }
 
-    /// Returns an error if the subscription failed, if a checkpoint may not have been stored, or if a bounded read that
-    /// must reach its stop is incomplete. `handle` returns this result to the user once the subscription has closed.
+    /// Returns an error if the subscription failed, if a checkpoint may not have been stored, or if a job has
+    /// failed. `handle` returns this result to the user once the subscription has closed.
     pub(super) fn outcome(&self) -> Result<(), KinesisError> {
         if let Some(error) = self.context.fatal_error.get() {
             return Err(error.clone());
         }
         let Some(report) = self.report() else { return Ok(()) };
-        if let Some(shard) = report.unsaved.first() {
+        // The next run repeats unsaved records, but does not report a loss again.
+        let outcome = self.context.job_outcome();
+        if let Some(shard) = report.unsaved.first()
+            && matches!(outcome, Ok(()) | Err(KinesisError::Incomplete { .. }))
+        {
             let source = StoreError::new("the checkpoint may not be stored, so the next start may repeat records");
             let (stream, shard) = (Arc::clone(&report.stream), Some(shard.clone()));
             return Err(KinesisError::Store { stream, shard, action: "closing", source });
         }
-        if self.context.settings.must_reach_stop { KinesisError::check_complete(Arc::clone(report)) } else { Ok(()) }
+        outcome
     }
 }

@@ -130,6 +130,13 @@ impl SinkShared {
         for SettledRecord { mut item, outcome, .. } in settled {
             if !matches!((&item.context.completion, &outcome), (Completion::Sink, Ok(None))) {
                 let SinkRecordContext { completion, handle, .. } = mem::take(&mut item.context);
+                // A cancelled `publish_all` stops its sender, and so withdraws its records instead of losing them.
+                if let Err(failure) = &outcome
+                    && completion.is_abandoned()
+                    && !self.state().is_sender_stopped
+                {
+                    self.count_lost(failure);
+                }
                 failures.extend(completion.resolve(outcome).map(|failure| (handle, failure)));
             }
             item.record.shrink();

@@ -174,7 +174,9 @@ impl ShardReader {
     fn recover_from_invalid_position(&mut self, source: Option<ServiceFailure>) {
         let now = self.context.service_clock.lower_bound(Instant::now());
         let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(MIN_RETENTION);
-        if self.has_read || !now.is_some_and(|now| self.expired_position.has_missed_nothing(now, millis(retention))) {
+        let is_job = self.context.settings.stop_at.is_some();
+        let has_missed_nothing = |now| self.expired_position.has_missed_nothing(now, millis(retention), is_job);
+        if self.has_read || !now.is_some_and(has_missed_nothing) {
             return self.on_checkpoint_lost(source);
         }
         self.warn_of_expiry();
@@ -266,16 +268,21 @@ impl ShardReader {
         let page =
             PageTimes { records: &response.records, is_at_tip: response.response_lag == Some(Duration::ZERO), now };
         let has_no_history = self.is_only_sink_durable() && !self.expired_position.has_previous_stop();
-        let classify = |retention| match (
-            self.expired_position.check_continuity(&self.resume_at, page, millis(retention)),
-            context.stop_point.get(),
-        ) {
-            (Continuity::Lost, Some(stop))
-                if has_no_history && is_expected_for_bounded_read(page, stop, millis(retention)) =>
-            {
-                Continuity::PossibleLoss
+        let classify = |retention| {
+            let (retention, position) = (millis(retention), &self.expired_position);
+            let continuity = position.check_continuity(&self.resume_at, page, retention);
+            match context.stop_point.get().zip(context.job.start.get()) {
+                Some((stop, _)) if has_no_history => {
+                    let is_expected =
+                        continuity == Continuity::Lost && is_expected_for_bounded_read(page, stop, retention);
+                    if is_expected { Continuity::PossibleLoss } else { continuity }
+                }
+                // Nothing has expired in a stream that is younger than its retention.
+                Some((stop, job)) if job.stream_created < now.saturating_sub(retention) => {
+                    position.check_start_of_job(&self.resume_at, page, stop, retention).unwrap_or(continuity)
+                }
+                _ => continuity,
             }
-            (continuity, _) => continuity,
         };
         // The retention may have changed since the start. Fetch it only if the minimum or the initial retention
         // suggests a loss.
@@ -297,17 +304,13 @@ impl ShardReader {
                 self.reset_cursor();
                 return false;
             }
-            // Only warn, because every start would otherwise fail with the error. A start time that is too old gets the
-            // same warning (R6).
-            Continuity::Lost if self.is_at_configured_record() => {
+            // A service only warns, because every start would otherwise fail with the error. A start time that is too
+            // old gets the same warning (R6).
+            Continuity::Lost if self.is_at_configured_record() && context.settings.stop_at.is_none() => {
                 tracing::warn!("the start is older than the retention: its first records have expired");
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
-                // A daily job that runs on time gets here on every run, so its end must not wait for this error.
-                if has_no_history {
-                    self.report_loss_after_progress();
-                }
                 return false;
             }
         }

@@ -75,7 +75,10 @@ impl ShardReader {
         self.has_ended = facts.has_ended_now();
         self.cursor = match facts.next_action(stop) {
             AfterPage::Continue | AfterPage::EndOfShard => next,
-            AfterPage::StopBoundedRead => ReadCursor::AtStopPoint(facts.stop_time(stop)),
+            AfterPage::StopBoundedRead => {
+                let last_arrival = || records.positions().next_back().and_then(|(_, arrived_at)| arrived_at);
+                ReadCursor::AtStopPoint(facts.stop_time(stop).or_else(last_arrival))
+            }
             AfterPage::Reopen if facts.link == PageLink::Continuation => {
                 self.fan_out.last_subscribed_at = Some(requested_at);
                 ReadCursor::Unopened
@@ -191,7 +194,10 @@ impl ShardReader {
             ReadCursor::Open(_) | ReadCursor::Unopened | ReadCursor::AtStopPoint(_) => PageLink::Continuation,
         };
         let clock = &self.context.service_clock;
-        let (tip_time, now) = (clock.lower_bound(*requested_at), clock.lower_bound(Instant::now()));
+        // A later calibration can move the clock back by a second, but other instances compare the stop time of this
+        // read with their start.
+        let tip_time = clock.lower_bound(*requested_at).max(self.context.job.start.get().map(|start| start.at));
+        let now = clock.lower_bound(Instant::now());
         let (next_tip_time, is_closed) = (if limit.is_some() { now } else { tip_time }, self.shard.view().is_closed());
         (
             PageFacts {

@@ -177,6 +177,12 @@ impl ShardReader {
                 .await?;
             start_context.lineage_start = ancestors.lineage_start;
             self.check_name_or_arn_switch(calls, lineage, &responses).await?;
+            if let Some(refusal) = self.context.job.expired_start.get()
+                && !calls.has_any_progress(lineage).await?
+            {
+                self.context.fail(refusal.clone());
+                return pending().await;
+            }
             if is_start_lost && sources.reposition().is_none() {
                 is_finished = calls
                     .query_until_decided(lineage, &mut responses, |responses| {

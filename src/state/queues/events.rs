@@ -112,6 +112,8 @@ struct EventQueue {
     redeliveries: ShardQueue<(Instant, u64), Redelivery>,
     last_sequence: u64,
     fatal: Option<KinesisError>,
+    /// The first error of the class `Loss`. It stays here after the stream has taken it, for the outcome of a job.
+    first_loss: Option<KinesisError>,
     /// Whether reading has finished, so that the stream ends once it has delivered everything.
     finishing: bool,
     ended: bool,
@@ -163,11 +165,18 @@ impl SubscriptionEvents {
     pub(crate) fn push_error(&self, shard: Option<ShardId>, error: KinesisError) {
         self.update(|queue| {
             let priority = ErrorPriority::for_error(&error);
+            if error.class() == ErrorClass::Loss {
+                queue.first_loss.get_or_insert_with(|| error.clone());
+            }
             match queue.errors.entry((shard, priority)) {
                 Entry::Occupied(_) if priority != ErrorPriority::Transient => {}
                 entry => drop(entry.insert_entry(error)),
             }
         });
+    }
+
+    pub(crate) fn first_loss(&self) -> Option<KinesisError> {
+        lock(&self.queue).first_loss.clone()
     }
 
     /// Ends the stream with `error` as its final item. If a fatal error is already queued, that error is kept instead.
@@ -363,12 +372,14 @@ mod tests {
         assert_eq!(
             taken,
             [
-                "stream s was deleted and created again; the new one is read from its start",
+                "stream s was deleted and created again; the new one is read from its start. Restore any unread \
+                 records of the old one from their source",
                 "120 s: stream s: the lease store failed while reading",
                 "130 s: stream s: the shards could not be listed; the library retries",
                 "not connected: the broker has not been connected yet, or was shut down",
                 "lost 1",
-                "stream s, shard a is gone before it was read to its end; its children start without it",
+                "stream s, shard a is gone before it was read to its end; its children start without it. Restore its \
+                 records from their source, and raise the retention",
                 "120 s: stream s, shard a: the lease store failed while reading",
                 "not connected: the broker has not been connected yet, or was shut down",
             ]

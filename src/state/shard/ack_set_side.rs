@@ -47,6 +47,7 @@ impl Shard {
     pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);
+            inner.counts.has_success = true;
             let has_moved = inner.tracker.release_hold(hold, records) && inner.tracker.covers(hold.record_id);
             // A set that is always settled before the other parts of its records never advances the checkpoint itself.
             // So any progress of the watermark in this generation also counts as a recovery.

@@ -145,6 +145,7 @@ impl Shard {
     #[inline]
     fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
+        inner.counts.has_success |= count > 0;
         if let Some(last) = record_ids.last() {
             inner.tracker.advance_last_written(*last);
         }

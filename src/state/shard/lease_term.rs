@@ -92,6 +92,8 @@ pub(crate) struct LeaseTerm {
     pub(super) drain: Option<TaskTrackerToken>,
     /// The number of records that were read but not delivered.
     undelivered: usize,
+    /// The number of records that were read, but discarded because the lease is being given up.
+    pub(super) discarded: usize,
     checkpointer: Checkpointer,
     pub(super) sink: SinkPositionTracker,
     /// `None` without `remember_acks`.
@@ -135,6 +137,7 @@ impl LeaseTerm {
             leave_at: None,
             drain: None,
             undelivered: 0,
+            discarded: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkPositionTracker::from_marks(&marks),
             acks: settings
@@ -424,6 +427,7 @@ impl LeaseTerm {
     /// delivery is in flight.
     pub(crate) fn leave(&mut self, until: Instant) {
         self.stop.cancel();
+        self.discarded += self.undelivered;
         if mem::take(&mut self.undelivered) > 0 {
             // Records were discarded, so the last delivered record is not followed by the shard's end or a quiet
             // period.

@@ -103,7 +103,7 @@ impl Shard {
             // passed the record.
             assignment => assignment.min(Assignment::Draining),
         };
-        apply_assignment(assignment, nack, decided, self.context.drain_awaits_dead_letters())
+        apply_assignment(assignment, nack, decided, self.context.drain_accepts_dead_letters())
     }
 
     /// Queues a nacked record according to its disposition: for a redelivery, a dead letter or an error. A skipped

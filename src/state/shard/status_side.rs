@@ -92,8 +92,10 @@ impl Shard {
     }
 
     /// Adds the shard's in-flight and nacked deliveries to the close report. Also lists the shard as unfinished if it
-    /// had to reach its stop and did not.
+    /// had to reach its stop and did not, or if a step after `take` leaves a failed record in it.
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
+        let has_hung = self.context.job.has_cancelled_calls.load(Ordering::Relaxed) && self.has_unsettled();
+        let leaves_failed_record = self.context.is_job() && (has_hung || self.has_failed_record());
         self.with_lock(|inner| {
             let tracker = &inner.tracker;
             let unsettled = |is_nacked, deliveries| {
@@ -102,8 +104,10 @@ impl Shard {
             };
             report.open.extend(unsettled(false, tracker.in_flight_count()));
             report.given_back.extend(unsettled(true, tracker.unsettled_count() - tracker.in_flight_count()));
-            let is_done = tracker.is_drained() && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
-            if self.context.settings.must_reach_stop && !is_done {
+            let left = tracker.unsettled_count() + inner.term.as_ref().map_or(0, |term| term.discarded);
+            report.left += left as u64;
+            let is_done = tracker.is_drained() && left == 0 && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
+            if self.context.settings.must_reach_stop && !is_done || leaves_failed_record {
                 report.unfinished.push(self.id.clone());
             }
         });

@@ -139,8 +139,8 @@ impl Shard {
     }
 
     /// Logs a warning about a run of rejections, in which nearly all consecutive records of the shard were given up.
-    /// Ends the subscription if the run has reached `stop_after_rejections` (A13). `may_be_overload` only selects the
-    /// log message.
+    /// Ends the subscription if the runs of all shards together have reached `stop_after_rejections` (A13).
+    /// `may_be_overload` only selects the log message.
     pub(super) fn on_rejection_run(&self, run: &RejectionRun, may_be_overload: bool) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
         let message = if may_be_overload {
@@ -153,15 +153,25 @@ impl Shard {
             context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{message}"
         );
-        if context.settings.retries.stop_after_rejections.is_some_and(|limit| records >= limit.into()) {
+        let Some(limit) = context.settings.retries.stop_after_rejections else { return };
+        let (records, shards) = {
+            let mut runs = lock(&context.watchdog.rejection_runs);
+            runs.insert(self.serial, records);
+            (runs.values().sum::<u64>(), runs.len())
+        };
+        if records >= limit.into() {
+            let place = if shards == 1 { format!("shard {}", self.id) } else { format!("{shards} shards") };
             let problem = format!(
-                "{records} records of shard {} were given up with hardly a success between, so \
-                 `stop_after_rejections` leaves the others unsettled. Fix the cause, or raise the setting if the records \
-                 are bad. The last reason: {error:?}",
-                self.id
+                "{records} records of {place} were given up with hardly a success between, so `stop_after_rejections` \
+                 leaves the others unsettled. Fix the cause, or raise the setting if the records are bad. The last \
+                 reason: {error:?}"
             );
             watchdog::stop_after_rejections(context, KinesisError::invalid("pipeline", problem));
         }
+    }
+
+    pub(crate) fn rejection_run_length(&self, now: Instant) -> Option<u64> {
+        self.with_lock(|inner| inner.rejection_run(now).map(|run| run.records))
     }
 
     /// Returns whether any given-up record still waits for its dead letter or its error.

@@ -1,6 +1,7 @@
 //! The watchdog's subscription-wide state.
 
 use std::{
+    collections::BTreeMap,
     sync::{Mutex, atomic::AtomicBool},
     time::Duration,
 };
@@ -22,6 +23,9 @@ pub(crate) struct SubscriptionWatchdogState {
     pub(crate) is_chunk_call_hanging: AtomicBool,
     /// Whether, at the last check, the lag had kept growing for minutes while the sink refused records.
     pub(crate) is_falling_behind: AtomicBool,
+    /// With `stop_after_rejections`, the length of each shard's current run of rejections, by the shard's serial
+    /// number.
+    pub(crate) rejection_runs: Mutex<BTreeMap<usize, u64>>,
     /// The error from `stop_after_rejections`, with which the subscription ends once its pending dead letters are
     /// written.
     pub(super) deferred_stop: Mutex<Option<KinesisError>>,

@@ -112,7 +112,7 @@ async fn shutting_down_closes_every_subscription_of_the_broker() {
         record(&mut subscription).await.ack();
         subscriptions.push(subscription);
     }
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     for (stream, subscription) in streams.iter().zip(&mut subscriptions) {
         assert!(item(subscription).await.is_none());
         let rows = rows(&store, stream).await;

@@ -171,7 +171,7 @@ async fn a_consumer_survives_a_crash_of_the_server() {
 
     let (_, last) = kinesis.put("stream", "key", "after").await;
     assert_eq!([next(&mut records).await, next(&mut records).await], ["during", "after"]);
-    assert!(broker.shutdown().await.iter().all(kinesis_stream::CloseReport::is_clean));
+    assert!(broker.shutdown().await.unwrap().iter().all(kinesis_stream::CloseReport::is_clean));
     let row = store.leases("default", "stream").await.unwrap().remove(0);
     assert_eq!((row.owner, row.checkpoint), (None, Some(Checkpoint::After(ExtendedSequenceNumber::new(&*last, 0)))));
 }

@@ -174,7 +174,7 @@ async fn the_warning_of_throttled_reads_names_kms() {
         sleep(Duration::from_secs(45)).await;
         time::resume();
         warnings.push(log.with(&["no answer for long", "KMSThrottlingException: as the service words it"]).len());
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
         reader.await.unwrap();
     }
     assert_eq!(warnings, [1; 3]);

@@ -148,7 +148,7 @@ pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
     let records = broker.subscribe(stream.ack_on_drop().yield_handled_errors()).await.unwrap();
     let payloads = records.map_ok(|record| *record.json::<T>().unwrap().payload()).try_collect();
     let payloads = timeout(PATIENCE, payloads).await.expect(consumer).expect(consumer);
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     payloads
 }
 

@@ -46,7 +46,7 @@ pub(super) async fn delivered(broker: ConnectedKinesisBroker, stream: KinesisStr
     let records = records.map_ok(|record| *record.payload()).try_collect::<Vec<_>>();
     let mut records = timeout(PATIENCE, records).await.unwrap().unwrap();
     records.sort_unstable();
-    broker.shutdown().await;
+    broker.shutdown().await.unwrap();
     records
 }
 

@@ -2,7 +2,6 @@
 
 use std::{
     cell::{Cell, RefCell},
-    convert::Infallible,
     future::pending,
     panic::AssertUnwindSafe,
     pin::pin,
@@ -213,7 +212,7 @@ async fn a_hand_over_flushes_the_open_chunk_and_later_chunks_fill_again() {
 async fn a_bounded_read_waits_for_a_slow_last_call_and_redelivers_what_it_nacks() {
     let (_harness, subscription) = backlog(15, horizon().stop_at_tip()).await;
     let closer = subscription.closer();
-    let rows = stream::select_all([items(subscription)]).map(|item| Ok::<_, Infallible>(item.unwrap()));
+    let rows = stream::select_all([items(subscription)]);
     let written = rows.try_chunks_timeout(10, Duration::MAX).try_for_each_chunk(async |chunk| {
         sleep(seconds(40)).await;
         for item in chunk {

@@ -75,7 +75,7 @@ impl Fleet {
 
     async fn stop(&mut self) {
         while let Some(member) = self.members.pop() {
-            member.broker.shutdown().await;
+            member.broker.shutdown().await.unwrap();
         }
     }
 
@@ -158,7 +158,7 @@ fn no_alarm_fires_for_a_rolling_deploy_with_a_backlog_and_every_ack_is_counted()
             fleet.set_one_sink(Sink::FailsOnce);
             fleet.join(stream(), Sink::Works).await;
             sleep(seconds(7)).await;
-            fleet.members.remove(0).broker.shutdown().await;
+            fleet.members.remove(0).broker.shutdown().await.unwrap();
             fleet.run(1).await;
         }
         fleet.run(25).await;
@@ -200,7 +200,7 @@ fn one_slow_sink_fires_the_work_lag() {
 #[ignore = "slow"]
 fn one_instance_that_reads_too_slowly_fires_both_lags() {
     let outcome = play(async |fleet| {
-        fleet.members.remove(1).broker.shutdown().await;
+        fleet.members.remove(1).broker.shutdown().await.unwrap();
         fleet.join(stream().read_limit(1), Sink::Slow).await;
         fleet.run(50).await;
     });
@@ -349,7 +349,7 @@ fn a_stall_that_ends_each_short_run_fires_for_a_service_and_at_once_for_a_job() 
 fn a_short_outage_that_two_minutes_see_fires_no_alarm() {
     let outcome = play(async |fleet| {
         sleep(seconds(50)).await;
-        fleet.members.remove(0).broker.shutdown().await;
+        fleet.members.remove(0).broker.shutdown().await.unwrap();
         fleet.join(stream(), Sink::Works).await;
         sleep(seconds(40)).await;
         for sink in [Sink::Down, Sink::Works] {
@@ -404,7 +404,7 @@ fn no_alarm_fires_for_a_rolling_deploy_with_twelve_starts_in_twelve_minutes() {
         for _ in 0..12 {
             fleet.join(stream(), Sink::Works).await;
             fleet.run(1).await;
-            fleet.members.remove(0).broker.shutdown().await;
+            fleet.members.remove(0).broker.shutdown().await.unwrap();
         }
         fleet.run(4).await;
     });

@@ -27,7 +27,7 @@ fn consume(metrics: CloudWatchMetrics) {
             next(&mut subscription).await.commit().await.unwrap();
             sleep(seconds(59)).await;
         }
-        broker.shutdown().await;
+        broker.shutdown().await.unwrap();
         assert_eq!((harness.checkpoint("a").await.as_str(), harness.takes().await), ("after a4", 1));
     }));
 }
@@ -76,7 +76,7 @@ fn a_shutdown_and_the_end_of_either_runtime_wait_for_the_last_line() {
                 broker
             }));
             if shuts_down {
-                runtime.block_on(broker.shutdown());
+                runtime.block_on(broker.shutdown()).unwrap();
             } else {
                 drop(runtime);
             }

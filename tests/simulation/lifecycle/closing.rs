@@ -244,7 +244,10 @@ async fn shutdown_closes_every_subscription_and_lets_it_drain() {
     };
     let (reports, ()) = tokio::join!(connection.leave(broker), worker);
     let read = ReadShard { shard: "a".into(), last: Some(SequenceNumber::new("a0").into()), ended: false };
-    assert_eq!(reports, [CloseReport { read: vec![read], ..CloseReport::new(&"s".into(), &"test".into()) }]);
+    assert_eq!(
+        reports.unwrap(),
+        [CloseReport { read: vec![read], acknowledged: 1, left: 1, ..CloseReport::new(&"s".into(), &"test".into()) }]
+    );
     assert_eq!((harness.millis(), harness.owner("a").await.as_str()), (3_000, ""));
     assert!(matches!(connection.service("s"), Err(KinesisError::NotConnected)));
 }
@@ -266,7 +269,7 @@ async fn two_consumers_of_one_connection_both_get_every_record() {
         assert!(again.to_string().starts_with(&words), "{again}");
         tokio::spawn(subscription.for_each(|_| async {}));
     }
-    let reports = connection.leave(broker).await;
+    let reports = connection.leave(broker).await.unwrap();
     assert_eq!(reports.iter().map(|report| &*report.consumer).collect::<Vec<_>>(), ["one", "two"]);
 }
 
@@ -279,18 +282,18 @@ async fn a_clone_that_is_shut_down_ends_its_own_subscriptions_only() {
     let (first, second) = (connection.join().unwrap(), connection.join().unwrap());
     let mut ends = subscribe(&connection, first, &me, horizon().consumer("one")).await.unwrap();
     let mut continues = subscribe(&connection, second, &me, horizon().consumer("two")).await.unwrap();
-    assert_eq!(connection.leave(first).await.len(), 1);
+    assert_eq!(connection.leave(first).await.unwrap().len(), 1);
     assert!(item(&mut ends).await.is_none());
     harness.kinesis.put("a", 1);
     next(&mut continues).await.ack();
     assert!(connection.service("s").is_ok());
-    assert_eq!(connection.leave(second).await.len(), 1);
+    assert_eq!(connection.leave(second).await.unwrap().len(), 1);
     assert!(matches!(connection.join(), Err(KinesisError::NotConnected)));
 }
 
 // L7, L9
 #[tokio::test(start_paused = true)]
-async fn shutdown_also_returns_the_report_of_a_subscription_that_has_ended() {
+async fn shutdown_returns_the_error_of_a_job_whose_stream_has_ended_without_it() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
@@ -300,8 +303,8 @@ async fn shutdown_also_returns_the_report_of_a_subscription_that_has_ended() {
     let record = next(&mut subscription).await;
     assert!(item(&mut subscription).await.is_none());
     drop(subscription);
-    let reports = connection.leave(broker).await;
-    assert_eq!((reports.len(), reports[0].open.len(), harness.millis() / 1_000), (1, 1, 4 + 20));
+    let Err(KinesisError::Incomplete { report }) = connection.leave(broker).await else { panic!("no `Incomplete`") };
+    assert_eq!((report.open.len(), report.left, harness.millis() / 1_000), (1, 1, 4 + 20));
     drop(record);
 }
 

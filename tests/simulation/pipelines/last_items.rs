@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use super::steps::{Item, index, items, look_up, split, to_end};
 use crate::{
-    DeliveryStreamExt,
+    DeliveryStreamExt, KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, horizon, seconds},
 };
 
@@ -29,7 +29,8 @@ async fn a_hung_handle_ends_after_take_and_warns_of_all_items_that_are_left() {
         } else {
             split(records.take(1).boxed(), parts).handle(4, hang)
         };
-        timeout(seconds(400), handled).await.unwrap().unwrap();
+        // `split_each` hides the `take` from `handle`.
+        assert_eq!(timeout(seconds(400), handled).await.unwrap().is_err(), parts == 1);
         let lines = logs.with("the drain ran out");
         assert!(matches!(&lines[..], [line] if line.contains(left)), "{lines:?}");
         assert_eq!((harness.millis() / 1_000, harness.owner("a").await.as_str()), (end, ""));
@@ -42,7 +43,8 @@ async fn a_hung_handle_ends_within_the_drain_after_take_if_no_item_waits() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
     let records = items(harness.instance("me").subscribe(horizon()).await).take(2);
-    to_end(records.handle(4, async |_: &Item| pending::<Result<(), Infallible>>().await)).await.unwrap();
+    let handled = records.handle(4, async |_: &Item| pending::<Result<(), Infallible>>().await);
+    assert!(matches!(to_end(handled).await, Err(KinesisError::Incomplete { .. })));
     assert_eq!(harness.millis() / 1_000, 20);
 }
 
@@ -106,7 +108,7 @@ async fn an_outage_after_take_ends_handle_within_the_drain_and_gives_up_no_part(
     let stream = horizon().max_attempts(10).dead_letter_with(async |_| Ok::<_, Infallible>(()));
     let parts = split(items(harness.instance("me").subscribe(stream).await), 3).take(9);
     let handled = parts.handle(4, async |_: &Item| Err("down")).in_key_order();
-    timeout(seconds(21), handled).await.unwrap().unwrap();
+    assert!(matches!(timeout(seconds(21), handled).await.unwrap(), Err(KinesisError::Incomplete { .. })));
     let lines = logs.with("the drain ran out");
     assert!(matches!(&lines[..], [line] if line.contains("left=9 ")), "{lines:?}");
 }
@@ -125,7 +127,10 @@ async fn a_cancelled_call_that_owns_its_delivery_neither_acknowledges_it_nor_spe
             }
             Ok(item)
         });
-        timeout(seconds(400), looked_up.handle(4, succeed)).await.unwrap().unwrap();
+        assert!(matches!(
+            timeout(seconds(400), looked_up.handle(4, succeed)).await.unwrap(),
+            Err(KinesisError::Incomplete { .. })
+        ));
         assert_eq!(harness.millis() / 1_000, 300);
         assert_eq!(harness.checkpoint("a").await, "after a0");
     }
@@ -171,7 +176,7 @@ async fn items_that_a_failed_record_blocks_after_the_end_of_the_input_are_warned
         sleep(seconds(1)).await;
         if index(item) == 1 { Err("busy") } else { Ok(()) }
     };
-    to_end(records.handle(4, write).in_key_order()).await.unwrap();
+    assert!(matches!(to_end(records.handle(4, write).in_key_order()).await, Err(KinesisError::Incomplete { .. })));
     let lines = logs.with("items are left");
     assert!(matches!(&lines[..], [line] if line.contains("left=3")), "{lines:?}");
     assert_eq!(harness.checkpoint("a").await, "after a0");

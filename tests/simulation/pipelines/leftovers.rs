@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::steps::{run_for, to_end};
 use crate::{
-    Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
+    Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     error::service::FailureKind,
     simulation::model::{
         harness::{Harness, horizon, millis, name, next, reliable, seconds},
@@ -54,7 +54,8 @@ async fn a_poison_leftover_delays_the_children_and_the_end_of_a_job_by_seconds()
         }
         let write = async |delivery: &Delivery| if index(delivery) == 50 { Err("bad") } else { Ok(()) };
         let job = harness.instance("new").subscribe(as_in_the_readme().stop_at_tip()).await.handle(32, write);
-        to_end(job).await.unwrap();
+        // Without children, the leftover is the only record of this run.
+        assert_eq!(matches!(to_end(job).await, Err(KinesisError::NothingSucceeded { .. })), !has_children);
         assert!(harness.millis() < 40_000, "{} ms", harness.millis());
         assert_eq!(harness.kinesis.written().len(), 1);
     }
@@ -68,7 +69,9 @@ async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list
         let harness = deployed(60, |index| index % 10 == 1).await;
         let write = async |delivery: &Delivery| if index(delivery) % 10 == 1 { Err("bad") } else { Ok(()) };
         let records = harness.instance("new").subscribe(stream.stop_at_tip()).await;
-        timeout(seconds(3_600), records.handle(32, write).in_key_order()).await.unwrap().unwrap();
+        let handled = timeout(seconds(3_600), records.handle(32, write).in_key_order()).await.unwrap();
+        // With the list, the leftovers are the only records of this run.
+        assert_eq!(matches!(handled, Err(KinesisError::NothingSucceeded { .. })), !times.is_empty(), "{handled:?}");
         assert_eq!(harness.kinesis.written().len(), 6);
         times.push(harness.millis());
     }

@@ -50,9 +50,9 @@ async fn backfill(stream: KinesisStream) -> (Result<(), KinesisError>, usize) {
 
 // A13
 #[tokio::test(start_paused = true)]
-async fn a_bounded_read_whose_records_are_all_rejected_goes_on_with_a_warning() {
+async fn a_bounded_read_whose_records_are_all_rejected_goes_on_with_a_warning_and_then_fails() {
     let logs = CapturedLogs::new();
-    assert!(matches!(backfill(horizon()).await, (Ok(()), 1_707)));
+    assert!(matches!(backfill(horizon()).await, (Err(KinesisError::NothingSucceeded { .. }), 1_707)));
     let lines = logs.with(WARNING);
     assert!(lines.len() == 1 && lines[0].contains("no field `depth`") && lines[0].contains("shard=a"), "{lines:?}");
 }

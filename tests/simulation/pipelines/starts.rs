@@ -300,11 +300,7 @@ async fn a_job_that_takes_the_errors_out_skips_nothing_whether_or_not_it_keeps_t
                 rejecting.filter_map(take_errors_out).boxed()
             };
             let ended = to_end(target.run(&harness, horizon().stop_at_tip(), steps)).await;
-            // Only the sinks of the library say that the job is incomplete (B6).
-            assert!(
-                matches!((kind, &ended), (..2, Err(KinesisError::Incomplete { .. })) | (2.., Ok(()))),
-                "{kind}: {ended:?}"
-            );
+            assert!(matches!(ended, Err(KinesisError::Incomplete { .. })), "{kind}: {ended:?}");
             assert_eq!(target.tally(&[range("a", 0..90)]).await, EACH_ONCE, "{kind}");
             assert_eq!(harness.checkpoint("a").await, "after a89", "{kind}");
             to_end(target.run(&harness, horizon().stop_at_tip(), items)).await.unwrap();

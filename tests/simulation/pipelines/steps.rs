@@ -187,11 +187,11 @@ impl Transactions {
 
 /// An object store that instances share.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Bucket(Arc<InMemory>);
+pub(crate) struct Bucket(Arc<InMemory>);
 
 impl Bucket {
     /// The archive of one instance.
-    pub(super) fn archive(&self) -> Archive {
+    pub(crate) fn archive(&self) -> Archive {
         Archive::new(Arc::clone(&self.0) as Arc<dyn ObjectStore>, "")
     }
 
@@ -226,7 +226,7 @@ impl Bucket {
 }
 
 /// Files that are committed after this many seconds.
-pub(super) fn files(max_wait: u64) -> Files<String, JsonLines> {
+pub(crate) fn files(max_wait: u64) -> Files<String, JsonLines> {
     Files::new(JsonLines::plain).max_wait(seconds(max_wait))
 }
 

@@ -346,7 +346,8 @@ async fn handle_closes_when_its_input_ends_although_a_call_hangs() {
                 records.take_until(sleep(seconds(5))).map_retrying(8, look_up).boxed()
             }
         };
-        to_end(records.handle(slots, hang)).await.unwrap();
+        // `take` marks a job, whose hung record is an error, and `take_until` the stop of a service (B6).
+        assert_eq!(to_end(records.handle(slots, hang)).await.is_err(), input == "take");
         let left = (harness.millis() / 1_000, harness.checkpoint("a").await, harness.owner("a").await);
         assert!(left.0 <= 25 && (left.1.as_str(), left.2.as_str()) == ("after a8", ""), "{input}: {left:?}");
     }

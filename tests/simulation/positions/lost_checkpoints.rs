@@ -17,7 +17,7 @@ use crate::{
     types::commit::Commit,
 };
 
-mod expiry;
+pub(in crate::simulation) mod expiry;
 mod jobs;
 mod retention;
 mod warnings;

@@ -192,7 +192,7 @@ async fn after_a_seek_reading_continues_to_the_tip() {
 
 // E5
 #[tokio::test(start_paused = true)]
-async fn the_end_waits_for_requested_shards_but_not_for_shards_of_other_instances() {
+async fn the_end_waits_for_requested_shards_and_for_the_quiet_mark_of_a_service() {
     let harness = Harness::new(&["a", "b"]);
     harness.kinesis.put("a", 1);
     harness.kinesis.put("b", 1);
@@ -217,7 +217,7 @@ async fn the_end_waits_for_requested_shards_but_not_for_shards_of_other_instance
         came = me => came,
     };
     assert!(came.is_empty(), "{came:?}");
-    assert!((10_000..20_000).contains(&harness.millis()), "{}", harness.millis());
+    assert!((120_000..140_000).contains(&harness.millis()), "{}", harness.millis());
 }
 
 // E5

@@ -86,7 +86,7 @@ async fn a_sink_works_while_its_connection_is_open_and_sends_its_accepted_record
     let accepted = sink.publish(Outgoing::new("a", "accepted"));
     pin_mut!(accepted);
     assert!(poll!(&mut accepted).is_pending());
-    connection.leave(connection.join().unwrap()).await;
+    connection.leave(connection.join().unwrap()).await.unwrap();
     let late = sink.publish(Outgoing::new("a", "late")).await.unwrap_err();
     assert_eq!(cause(&late), "not connected");
     assert!(accepted.await.is_ok());

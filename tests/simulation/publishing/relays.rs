@@ -124,7 +124,7 @@ async fn a_relay_that_has_failed_sends_no_later_record_during_its_shutdown() {
     let subscription = harness.instance("me").subscribe(horizon()).await;
     relay(subscription, 100, publisher.sink(to()).unwrap()).await.unwrap_err();
     let failed_at = Instant::now();
-    connection.leave(broker).await;
+    connection.leave(broker).await.unwrap();
     let shutdown = failed_at.elapsed();
     succeed(&harness, 100, &target).await;
     Copies::of(&target).assert_complete(7_500, 0);
@@ -243,7 +243,7 @@ async fn a_failed_relay_with_leases_in_memory_sends_every_record_that_has_not_fa
     let (connection, publisher) = target.publisher();
     let subscription = in_memory(&harness, &MemoryLeaseStore::new(), "me").await;
     relay(subscription, 1, publisher.sink(to()).unwrap()).await.unwrap_err();
-    connection.leave(connection.join().unwrap()).await;
+    connection.leave(connection.join().unwrap()).await.unwrap();
     Copies::of(&target).assert_complete(99, 0);
 }
 
@@ -325,7 +325,7 @@ async fn a_shutdown_reports_no_loss_of_records_that_the_next_start_reads_again()
     let (connection, publisher) = target_down(0..0).publisher();
     let subscription = harness.instance("me").subscribe(horizon()).await;
     timeout(seconds(5), relay(subscription, 5, publisher.sink(to()).unwrap())).await.unwrap_err();
-    connection.leave(connection.join().unwrap()).await;
+    connection.leave(connection.join().unwrap()).await.unwrap();
     assert_eq!((logs.with("ERROR").len(), logs.with("the next start relays them").len()), (0, 1));
 }
 

@@ -90,6 +90,7 @@ impl Process {
                     let tick = lock(&self.oracle).delivered(shard, name(&delivery), epoch, self.started);
                     held.push((delivery, tick));
                 }
+                Ok(Some(Err(KinesisError::Incomplete { .. }))) if subscription.context().is_job() => return,
                 Ok(Some(Err(error))) => assert_ne!(error.class(), ErrorClass::Fatal, "{error}"),
                 Err(_) => {}
             }

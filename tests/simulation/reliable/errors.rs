@@ -180,13 +180,14 @@ async fn stop_after_rejections_does_not_wait_for_records_that_errors_have_carrie
 
 // L12, A7
 #[tokio::test(start_paused = true)]
-async fn a_job_that_ends_before_a_failed_record_has_exhausted_its_attempts_warns() {
+async fn a_job_that_ends_before_a_failed_record_has_exhausted_its_attempts_warns_and_fails() {
     for (bad, warnings) in [("a1", 1), ("none", 0)] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 10);
         let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
         let sink = Sink::refusing(move |name| name == bad);
-        subscription.take(5).handle(4, async |record| sink.write(record)).await.unwrap();
+        let handled = subscription.take(5).handle(4, async |record| sink.write(record)).await;
+        assert_eq!(handled.is_err(), warnings > 0, "{handled:?}");
         assert_eq!(logs.with("a failed record is left to the next start").len(), warnings, "{bad}");
     }
 }

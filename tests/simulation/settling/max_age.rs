@@ -223,11 +223,14 @@ async fn a_record_that_becomes_too_old_before_a_retry_in_map_retrying_has_its_co
 // A8
 #[tokio::test(start_paused = true)]
 async fn a_stream_of_old_records_ends_at_its_tip() {
-    for stream in [skipping(), with_dead_letters()] {
+    for (stream, has_letters) in [(skipping(), false), (with_dead_letters(), true)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1_500);
         sleep(LIMIT + seconds(10)).await;
         let mut subscription = harness.instance("me").subscribe(stream.stop_at_tip()).await;
+        if has_letters {
+            assert!(matches!(item(&mut subscription).await, Some(Err(KinesisError::NothingSucceeded { .. }))));
+        }
         assert!(item(&mut subscription).await.is_none());
         assert_eq!(counts(&subscription)[0], 1_500);
         sleep(seconds(2)).await;

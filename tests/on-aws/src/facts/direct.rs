@@ -62,7 +62,7 @@ pub(super) async fn publish_and_read(site: Site) -> anyhow::Result<String> {
         let report = subscription.close().await;
         ensure!(report.is_clean(), "{report}");
     }
-    broker.shutdown().await;
+    broker.shutdown().await?;
     Ok(format!("{RECORDS} records published in {took} ms, {AT_ONCE} at a time; all polled, pushed and checkpointed"))
 }
 

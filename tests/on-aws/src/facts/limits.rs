@@ -36,7 +36,7 @@ pub(super) async fn backlog(site: Site) -> anyhow::Result<String> {
     };
     let times: Vec<Instant> = records.map_ok(note_time).try_collect().await?;
     let shard = stats.snapshot().shards.into_iter().next().context("no shard was read")?;
-    broker.shutdown().await;
+    broker.shutdown().await?;
     // The bytes of the last pages are paid for after they have arrived, so the first half of the records counts.
     let half = u32::try_from(times.len() / 2)?;
     let (first, middle) = times.first().zip(times.get(half as usize)).context("no record was read")?;

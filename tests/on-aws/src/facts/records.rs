@@ -17,7 +17,7 @@ pub(super) async fn arrival_times(site: Site) -> anyhow::Result<String> {
     let delivery = subscription.try_next().await?.context("the subscription ended")?;
     let ours = delivery.arrived_at().context("the library read no arrival time")?.duration_since(UNIX_EPOCH)?;
     delivery.ack();
-    broker.shutdown().await;
+    broker.shutdown().await?;
 
     let mut iterator = site.iterator(&stream, &shard).await?;
     loop {

@@ -163,7 +163,7 @@ async fn a_record_whose_error_the_program_ignores_holds_the_checkpoint() {
     let closer = subscription.closer();
     let rows =
         items(subscription).filter(|item| ready(!item.as_ref().is_err_and(|it| it.class() == ErrorClass::Record)));
-    to_end(table.write(rows.boxed(), None)).await.unwrap();
+    assert!(matches!(to_end(table.write(rows.boxed(), None)).await, Err(KinesisError::Incomplete { .. })));
     assert!(!closer.close().await.is_complete());
     assert_eq!(table.rows.borrow().len(), 9);
     assert_eq!(harness.checkpoint("a").await, "after a4");

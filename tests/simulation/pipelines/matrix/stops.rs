@@ -118,7 +118,9 @@ impl Case {
         if result.is_err() && self.has_to_end() {
             return Err("the pipeline hangs");
         }
-        if result.is_ok_and(|result| result.is_err() != (self.stop == Stop::Error)) {
+        if result
+            .is_ok_and(|result| result.is_err() != (self.stop == Stop::Error || self.stop == Stop::Take && self.hangs))
+        {
             return Err("the result is wrong");
         }
 

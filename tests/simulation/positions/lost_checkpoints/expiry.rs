@@ -15,27 +15,27 @@ use crate::{
 };
 
 /// A shard whose records expire by their age.
-pub(super) struct Expiring {
-    pub(super) harness: Harness,
+pub(crate) struct Expiring {
+    pub(crate) harness: Harness,
     retention: Duration,
     arrivals: Vec<i64>,
 }
 
 impl Expiring {
-    pub(super) fn new(hours: u64) -> Self {
+    pub(crate) fn new(hours: u64) -> Self {
         let harness = Harness::new(&["a"]);
         let retention = Duration::from_hours(hours);
         harness.kinesis.keeps(retention, OnTrimmed::Land);
         Self { harness, retention, arrivals: Vec::new() }
     }
 
-    pub(super) fn put(&mut self) {
+    pub(crate) fn put(&mut self) {
         self.harness.kinesis.put("a", 1);
         self.arrivals.push(self.harness.kinesis.millis());
     }
 
     /// Moves the clock of the service, and puts a record after each of these intervals. Returns how many are kept.
-    pub(super) fn pass(&mut self, intervals: usize, minutes: i64) -> usize {
+    pub(crate) fn pass(&mut self, intervals: usize, minutes: i64) -> usize {
         for _ in 0..intervals {
             self.harness.kinesis.set_time(self.harness.kinesis.millis() + minutes * 60_000);
             self.put();
@@ -46,12 +46,12 @@ impl Expiring {
     }
 
     /// Moves the clock of the service while no record arrives. Returns how many are kept.
-    pub(super) fn idle(&mut self, minutes: i64) -> usize {
+    pub(crate) fn idle(&mut self, minutes: i64) -> usize {
         self.harness.kinesis.set_time(self.harness.kinesis.millis() + minutes * 60_000);
         self.pass(0, 0)
     }
 
-    pub(super) async fn subscribe(&self, stream: KinesisStream) -> Subscription {
+    pub(crate) async fn subscribe(&self, stream: KinesisStream) -> Subscription {
         self.harness.instance("me").subscribe(stream).await
     }
 

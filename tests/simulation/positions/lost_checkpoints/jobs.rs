@@ -143,13 +143,11 @@ async fn a_punctual_job_gets_no_error_if_kinesis_refuses_its_checkpoint() {
 
 // H7
 #[tokio::test(start_paused = true)]
-async fn a_late_job_warns_also_if_its_shard_was_empty_before() {
-    let logs = CapturedLogs::new();
+async fn a_late_job_fails_also_if_its_shard_was_empty_before() {
     let mut shard = Expiring::new(24);
     job(&shard, horizon().stop_at_tip()).await;
     let kept = shard.pass(96, 30);
-    assert_eq!(job(&shard, horizon().stop_at_tip()).await, (kept, false));
-    assert_eq!(logs.with("the checkpoint has expired").len(), 1);
+    assert_eq!(job(&shard, horizon().stop_at_tip()).await, (kept, true));
 }
 
 // H7, Z1
@@ -167,7 +165,8 @@ async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent
             let instance = shard.harness.instance("me");
             let subscription = instance.subscribe_in_memory(stream.clone(), &MemoryLeaseStore::new()).await;
             let stats = subscription.stats_handle();
-            table.write(items(subscription), |_| Ok(())).await.unwrap();
+            let written = table.write(items(subscription), |_| Ok(())).await;
+            assert_eq!(matches!(written, Err(KinesisError::CheckpointLost { .. })), alarms > 0, "{written:?}");
             assert_eq!(stats.snapshot().errors.loss, alarms, "{records}");
             shard.pass(records, minutes);
         }

@@ -144,13 +144,12 @@ impl Fleet {
         self.note(&format!("{} {what}", program.owner));
     }
 
-    /// Starts a process, if there is room. A bounded read speaks only for its own shards, so it runs alone, as
-    /// does a process without a lease store.
+    /// Starts a process, if there is room. A process without a lease store runs alone.
     pub(super) fn join(&mut self) {
         let is_in_memory = self.world.plan.starts.leases == Leases::InMemory;
         let delay = if is_in_memory { SINK_DELAY } else { LONGEST_DELAY };
         let is_alone = self.last_alive.is_none_or(|at| self.world.clock.millis() > at + delay);
-        if self.nodes.len() < MOST && (is_alone || !is_in_memory && !self.world.plan.has(Setting::Bounded)) {
+        if self.nodes.len() < MOST && (is_alone || !is_in_memory) {
             self.started += 1;
             self.last_alive = Some(self.world.clock.millis());
             self.note(&format!("i{} joins", self.started));

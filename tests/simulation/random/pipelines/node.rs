@@ -214,18 +214,29 @@ impl Program {
         let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
         let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
         let sink = self.sink(flow, archive.as_ref(), &database).boxed();
-        match AssertUnwindSafe(in_lockstep(world.plan.uses_blocking_pool(), sink)).catch_unwind().await {
-            Ok(result) => self.judge_end(&result, is_cut_off.load(Ordering::Relaxed)),
-            Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => world.went_on(&self.owner),
+        let result = match AssertUnwindSafe(in_lockstep(world.plan.uses_blocking_pool(), sink)).catch_unwind().await {
+            Ok(result) => {
+                self.judge_end(&result, is_cut_off.load(Ordering::Relaxed));
+                Some(result)
+            }
+            Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => {
+                world.went_on(&self.owner);
+                None
+            }
             Err(panic) => resume_unwind(panic),
-        }
+        };
         let closes: Vec<_> = handles.iter().map(|handles| handles.closer.close()).collect();
         for (index, report) in join_all(closes).await.iter().enumerate() {
             world.oracle().note(&format!("{}: {report}", self.owner));
-            if report.is_complete() {
+            // The model's store passes for durable although it is wiped, so each start reports the same loss again.
+            let repeats_loss = world.plan.starts.recreates && world.plan.starts.leases == Leases::InMemory;
+            if report.is_complete() || repeats_loss && report.reached_stop && report.is_clean() {
                 self.judge_complete("the report is complete", index, true);
                 lock(&world.complete).insert(index);
             }
+        }
+        if let Some(result) = result.filter(|_| world.plan.has(Setting::Bounded)) {
+            self.judge_job(&result, is_cut_off.load(Ordering::Relaxed));
         }
         lock(&self.handles).clear();
     }
@@ -293,19 +304,49 @@ impl Program {
         if is_handled && self.handles().iter().any(is_open) {
             self.world.oracle().violate(format!("early: `handle` of {} returns before the close", self.owner));
         }
-        let is_backfill =
-            plan.has(Setting::Bounded) && (is_handled || matches!(plan.sink, Sink::Archive(_) | Sink::Transactions(_)));
         match result {
-            Err(error @ KinesisError::Invalid { .. }) if !is_backfill && !plan.explains(error) => {
+            Err(error @ KinesisError::Invalid { .. }) if !plan.explains(error) => {
                 self.world.oracle().violate(format!("error: {}", ErrorChain(error)));
             }
             Err(error) => self.world.oracle().note(&format!("{} ends: {error}", self.owner)),
             Ok(()) if self.is_closing() => {}
             // A panic has ended the task before the channel.
             Ok(()) if plan.panics.is_some() && plan.any(|step| matches!(step, Step::Channel(_))) => {}
-            Ok(()) if is_backfill => self.judge_complete("the write is `Ok`", 0, false),
             Ok(()) if plan.has(Setting::Bounded) || is_cut_off => {}
             Ok(()) => self.world.oracle().violate(format!("error: the pipeline of {} ends by itself", self.owner)),
+        }
+    }
+
+    /// Judges the result of a bounded read after its close, in both directions: there is no `Ok` with work left, and no
+    /// `Incomplete` for a whole range (B6).
+    fn judge_job(&self, result: &Result<(), KinesisError>, is_cut_off: bool) {
+        let (plan, contexts) = (&self.world.plan, lock(&self.run).clone().unwrap_or_default());
+        let has_channel = plan.any(|step| matches!(step, Step::Channel(_)));
+        let is_step = plan.processes_chunks()
+            || plan.has_own_sink()
+            || matches!(plan.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::InOrder(..));
+        for (stream, context) in contexts.iter().enumerate() {
+            // Only `shutdown` can tell a loop that its stream has ended too early, or that a step before it hangs.
+            let has_hung = context.lifecycle.report().is_some_and(|report| !report.open.is_empty());
+            let needs_shutdown = has_channel || !is_step && (context.lifecycle.has_reached_stop() || has_hung);
+            match (result, context.outcome_at_shutdown()) {
+                (Ok(()), Ok(())) => self.judge_complete("the job is `Ok`", stream, false),
+                (Ok(()), Err(error)) if !needs_shutdown => {
+                    self.world.oracle().violate(format!("silent: {} returns `Ok` despite {error}", self.owner));
+                }
+                _ => {}
+            }
+        }
+        match result {
+            Err(KinesisError::Incomplete { report }) if !self.is_closing() && !is_cut_off => {
+                if report.left == 0 && report.held_by_others.is_empty() {
+                    self.world.oracle().violate(format!("false alarm: {} has nothing left: {report}", self.owner));
+                }
+            }
+            Err(KinesisError::NothingSucceeded { report }) if report.set_aside == 0 => {
+                self.world.oracle().violate(format!("false alarm: {} has no dead letter: {report}", self.owner));
+            }
+            _ => {}
         }
     }
 

@@ -439,6 +439,8 @@ impl Plan {
             KinesisError::Invalid { what: "sink", problem } => {
                 problem.contains("deadlock") && self.weather != Weather::Calm
             }
+            // The end of the run judges these.
+            KinesisError::Incomplete { .. } | KinesisError::NothingSucceeded { .. } => self.has(Setting::Bounded),
             KinesisError::StreamRecreated { .. } | KinesisError::CheckpointLost { .. } => self.starts.recreates,
             _ => false,
         }

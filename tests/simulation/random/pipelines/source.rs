@@ -27,6 +27,7 @@ use crate::{
         harness::{millis, seconds},
         kinesis::EPOCH,
     },
+    state::lifecycle::Lifecycle,
     util::mutex::lock,
 };
 
@@ -120,7 +121,8 @@ fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> Kinesi
 /// The items of a subscription, without the errors that a program tolerates.
 pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
     let owner = subscription.stats().owner;
-    let mut watch = Watch { world: Arc::clone(world), index, owner, held: BTreeMap::new() };
+    let lifecycle = Arc::clone(&subscription.context().lifecycle);
+    let mut watch = Watch { world: Arc::clone(world), index, owner, lifecycle, held: BTreeMap::new() };
     let observe = move |result| {
         ready(match result {
             Ok(delivery) => Some(Ok(watch.delivered(delivery))),
@@ -155,6 +157,7 @@ struct Watch {
     world: Arc<World>,
     index: usize,
     owner: Arc<str>,
+    lifecycle: Arc<Lifecycle>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
 }
@@ -194,6 +197,8 @@ impl Watch {
         }
         let is_requested = match error {
             KinesisError::AggregatedRecord { .. } => self.world.plan.has(Setting::RefuseAggregates),
+            // A job that filters out its own outcome could not be judged by its result.
+            _ if self.lifecycle.is_over() => false,
             _ => error.is_handled() && self.world.plan.has(Setting::YieldHandledErrors),
         };
         if is_requested {

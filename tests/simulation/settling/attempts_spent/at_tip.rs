@@ -100,6 +100,9 @@ async fn at_the_tip_the_stream_does_not_wait_for_dead_letters_of_a_lost_shard() 
         () = end => {}
     }
     assert!(errors.iter().any(|error| matches!(error, KinesisError::LeaseLost { .. })), "{errors:?}");
-    assert!((10_000..20_000).contains(&harness.millis()), "{}", harness.millis());
+    // It waits only for the new owner, which makes no progress.
+    let Some(KinesisError::Incomplete { report }) = errors.last() else { panic!("{errors:?}") };
+    assert_eq!((&*report.held_by_others[0].owner, report.left), ("other", 0));
+    assert!((130_000..140_000).contains(&harness.millis()), "{}", harness.millis());
     assert_eq!(dead_letters(&harness), [""; 0]);
 }

@@ -30,7 +30,7 @@ impl Orders {
                 None => order.ack(),
             }
         }
-        broker.shutdown().await;
+        broker.shutdown().await?;
         Ok(this)
     }
 

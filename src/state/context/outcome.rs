@@ -1,0 +1,65 @@
+//! The methods of `SubscriptionContext` that complete the close report, and turn it into the result of a job (B6).
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use super::SubscriptionContext;
+use crate::{
+    error::KinesisError,
+    state::{job::JobEnd, shard::RecordTotals},
+    types::close_report::{CloseReport, Shortfall},
+    util::mutex::lock,
+};
+
+impl SubscriptionContext {
+    /// Returns whether the end of this subscription has an outcome that the program must learn.
+    pub(crate) fn is_job(&self) -> bool {
+        self.settings.must_reach_stop || self.job.is_counted.load(Relaxed)
+    }
+
+    /// Completes and logs `report`, ends the stream, and marks the subscription as over.
+    pub(crate) fn finish(&self, mut report: CloseReport, totals: RecordTotals) {
+        (report.acknowledged, report.set_aside) = (totals.acknowledged, totals.set_aside);
+        report.held_by_others.clone_from(&lock(&self.job.progress).held_by_others);
+        report.reached_stop = self.lifecycle.has_reached_stop() && report.held_by_others.is_empty();
+        report.shortfall = if self.settings.must_reach_stop {
+            let end = JobEnd {
+                cause: self.lifecycle.cause(),
+                missed_deadline: self.job.missed_deadline.get(),
+                has_gap: self.events.first_loss().is_some() && !self.job.accepts_gaps.load(Relaxed),
+                // A test may have no other record than the one that it expects to be rejected.
+                has_success: totals.has_success || self.settings.is_scripted,
+            };
+            end.shortfall(&report)
+        } else {
+            (!report.unfinished.is_empty()).then_some(Shortfall::FailedRecord)
+        };
+        tracing::info!(%report, "the subscription is closed");
+        if !report.unfinished.is_empty() && self.settings.must_reach_stop {
+            tracing::warn!(%report, "the bounded read is incomplete: run it again to deliver the rest");
+        }
+        self.events.end();
+        self.lifecycle.finish(report);
+        // The stream may be waiting for the outcome.
+        self.events.wake();
+    }
+
+    /// Returns the job's error for `shutdown`. That omits an `Incomplete` after the error of a step, which
+    /// `shutdown().await?` would otherwise hide.
+    pub(crate) fn outcome_at_shutdown(&self) -> Result<(), KinesisError> {
+        match self.job_outcome() {
+            Err(KinesisError::Incomplete { .. }) if self.job.has_step_failed.load(Relaxed) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// Returns the error of a job that is over and has failed. Returns `Ok` for any other subscription.
+    pub(crate) fn job_outcome(&self) -> Result<(), KinesisError> {
+        let Some(report) = self.lifecycle.report() else { return Ok(()) };
+        let Some(shortfall) = &report.shortfall else { return Ok(()) };
+        let loss = || self.events.first_loss().filter(|_| *shortfall == Shortfall::Gap);
+        Err(self.fatal_error.get().cloned().or_else(loss).unwrap_or_else(|| match shortfall {
+            Shortfall::NothingSucceeded => KinesisError::NothingSucceeded { report: Arc::clone(&report) },
+            _ => KinesisError::Incomplete { report: Arc::clone(&report) },
+        }))
+    }
+}

@@ -1,0 +1,195 @@
+//! Jobs that end before their range does: by a signal, a deadline or a step that ends the stream.
+
+use futures::StreamExt;
+use tokio::time::sleep;
+
+use super::{
+    Answer, Archived, BatchLoop, ConcurrentLoop, Database, ENDINGS, Handle, Job, Loop, STEPS, incomplete, job,
+};
+use crate::{
+    KinesisError,
+    connection::Connection,
+    simulation::{
+        model::{
+            harness::{Harness, millis, reliable, seconds},
+            script::{Fault, Rule},
+        },
+        pipelines::steps::{Item, index, items, look_up},
+    },
+    subscription::{signals::ShutdownListener, start::start},
+};
+
+// B6, L9
+#[tokio::test(start_paused = true)]
+async fn a_signal_is_an_error_after_the_records_in_flight_are_finished() {
+    for (ending, write_time) in ENDINGS.into_iter().flat_map(|ending| [(ending, 10), (ending, 2_000)]) {
+        let harness = Harness::new(&["a", "b"]);
+        harness.kinesis.put("a", 1_000);
+        harness.kinesis.put("b", 707);
+        let mut nightly = Job { write_time: millis(write_time), ..Job::new(ending) };
+        let subscription = nightly.subscribe(&harness, "me", job().read_limit(20).reads_per_second(1)).await;
+        let (listener, started_at) = (ShutdownListener::new(), harness.millis());
+        listener.register(subscription.context());
+        let signal = async {
+            sleep(millis(9_500)).await;
+            listener.on_signal();
+        };
+        let (result, ()) = tokio::join!(nightly.write_all(items(subscription)), signal);
+        incomplete(result, ending);
+        assert!((1..1_707).contains(&nightly.rows()), "{ending:?}");
+        assert!(harness.millis() - started_at < 20_000, "{ending:?} takes {} ms", harness.millis());
+        assert_eq!(harness.owner("a").await, "", "{ending:?} returns before its checkpoints are stored");
+        nightly.write_time = millis(1);
+        nightly.run(&harness, job()).await.unwrap();
+        assert_eq!((nightly.rows(), nightly.repeats()), (1_707, 0), "{ending:?}, {write_time} ms");
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_write_that_fails_after_the_stream_has_ended_is_an_error() {
+    for ending in STEPS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 20);
+        let fails_once =
+            |row: &Item| if index(row) == 7 && row.attempt() == 1 { Answer::Fails } else { Answer::Stores };
+        let nightly = Job::new(ending).answering(fails_once);
+        let rows = look_up(items(nightly.subscribe(&harness, "me", job()).await), 64, |_| seconds(6));
+        let result = nightly.write_all(rows).await;
+        // The built-in sinks keep the stream open for longer.
+        if matches!(ending, Database | Archived) {
+            result.unwrap();
+        } else {
+            assert_eq!(nightly.rows(), 19, "{ending:?}");
+            incomplete(result, ending);
+        }
+    }
+}
+
+// B6, B9
+#[tokio::test(start_paused = true)]
+async fn a_step_after_take_fails_only_if_it_leaves_a_failed_record() {
+    let failures = STEPS[..4].iter().map(|ending| (ending, Answer::Fails));
+    for (ending, trouble) in failures.chain([(&Handle, Answer::Hangs)]) {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 200);
+        let nightly = Job::new(*ending).answering(move |row| if index(row) == 59 { trouble } else { Answer::Stores });
+        let run = async || {
+            let subscription = nightly.subscribe(&harness, "me", reliable().dead_letter("dead")).await;
+            let closer = subscription.closer();
+            let result = nightly.write_all(items(subscription).take(50).boxed()).await;
+            closer.close().await;
+            result
+        };
+        run().await.unwrap();
+        let error = incomplete(run().await, *ending);
+        assert!(error.contains("stop_at_tip()"), "{error}");
+        assert_eq!(harness.checkpoint("a").await, "after a58", "{ending:?}");
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_range_that_take_cuts_short_is_incomplete() {
+    for ending in STEPS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 200);
+        let nightly = Job::new(ending);
+        let rows = items(nightly.subscribe(&harness, "me", job()).await).take(50).boxed();
+        incomplete(nightly.write_all(rows).await, ending);
+        assert_eq!(nightly.rows(), 50, "{ending:?}");
+    }
+}
+
+// B6, L9
+#[tokio::test(start_paused = true)]
+async fn a_close_of_a_service_is_no_error() {
+    for ending in ENDINGS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 200);
+        let service = Job::new(ending).answering(|row| if index(row) == 59 { Answer::Fails } else { Answer::Stores });
+        let subscription = service.subscribe(&harness, "me", reliable()).await;
+        service.write_all(items(subscription.close_on(sleep(seconds(1))))).await.unwrap();
+    }
+}
+
+// B6, L9
+#[tokio::test(start_paused = true)]
+async fn a_deadline_ends_a_job_whose_sink_or_stream_stays_down() {
+    for (ending, trouble) in
+        ENDINGS.into_iter().flat_map(|it| [Answer::IsDown, Answer::Hangs, Answer::Stores].map(|trouble| (it, trouble)))
+    {
+        // The library cannot cancel the calls of a loop.
+        if trouble == Answer::Hangs && matches!(ending, Loop | BatchLoop | ConcurrentLoop) {
+            continue;
+        }
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 40);
+        let is_affected = |row: &Item| index(row) >= 10 || row.attempt() > 1;
+        let nightly = Job::new(ending).answering(move |row| if is_affected(row) { trouble } else { Answer::Stores });
+        let instance = harness.instance("me");
+        let subscription = instance
+            .subscribe(nightly.resume(job().read_limit(10).patience(seconds(900)).deadline(seconds(600))))
+            .await;
+        if trouble == Answer::Stores {
+            instance.service.script.plan_first(Rule::everything(), Fault::Hang);
+        }
+        let error = incomplete(nightly.write_all(items(subscription)).await, ending);
+        assert!(error.contains("deadline passed while it was stalled"), "{ending:?}, {trouble:?}: {error}");
+        assert!((600..=625).contains(&(harness.millis() / 1_000)), "{ending:?}, {trouble:?}: {}", harness.millis());
+        let nightly = nightly.answering(|_| Answer::Stores);
+        nightly.run(&harness, job().deadline(seconds(600))).await.unwrap();
+        assert_eq!(nightly.rows(), 40, "{ending:?}, {trouble:?}");
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_deadline_needs_a_stop_and_also_ends_a_start() {
+    let refused = reliable().deadline(seconds(1)).into_validated().unwrap_err();
+    assert!(refused.to_string().starts_with("invalid deadline: it needs stop_at"), "{refused}");
+    let harness = Harness::new(&["a"]);
+    let instance = harness.instance("me");
+    instance.service.script.plan_first(Rule::everything(), Fault::Hang);
+    let subscription = instance.subscribe(job().deadline(seconds(5))).await;
+    assert!(incomplete(Job::new(Loop).write_all(items(subscription)).await, Loop).contains("deadline"));
+    assert_eq!(harness.millis(), 5_000);
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn the_report_has_the_totals_of_the_job() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 30);
+    let nightly = Job::new(Handle).answering(|row| if index(row) < 2 { Answer::Rejects } else { Answer::Stores });
+    let rows = items(nightly.subscribe(&harness, "me", job()).await).take(20).boxed();
+    assert_eq!(
+        incomplete(nightly.write_all(rows).await, Handle),
+        "the job is incomplete: the pipeline ended before the stream did, as after `take` or an error. Run it again \
+         (stream s, consumer test: closed; 18 acknowledged, 2 set aside, 10 left; shard a is unfinished)"
+    );
+}
+
+// B6, L7
+#[tokio::test(start_paused = true)]
+async fn shutdown_reports_an_incomplete_job_unless_that_would_hide_the_error_of_a_step() {
+    for (ending, has_error) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+        let (harness, nightly, connection) = (Harness::new(&["a"]), Job::new(ending), Connection::default());
+        harness.kinesis.put("a", 30);
+        let instance = harness.instance("me");
+        connection.open(instance.service.clone());
+        let (broker, context) = (connection.join().unwrap(), instance.context(nightly.resume(job())));
+        connection.register_subscription(broker, &context).await.unwrap();
+        let rows = items(start(context).await.unwrap()).take(20);
+        let fail = move |row: Result<Item, _>| {
+            row.and_then(|row| if has_error && index(&row) == 19 { Err(KinesisError::NotConnected) } else { Ok(row) })
+        };
+        let result = nightly.write_all(rows.map(fail).boxed()).await;
+        let closed = connection.leave(broker).await.map(drop);
+        if has_error && STEPS.contains(&ending) {
+            assert!(matches!((&result, &closed), (Err(KinesisError::NotConnected), Ok(()))), "{ending:?}: {closed:?}");
+        } else {
+            incomplete(closed, ending);
+        }
+    }
+}
