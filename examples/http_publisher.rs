@@ -72,6 +72,9 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let broker = KinesisBroker::new().connect().await?;
     let served = serve(&broker).await;
-    broker.shutdown().await?;
+    // Each unpublished record belongs to a request that was not answered with a success, so its client sends it again.
+    if let Err(error) = broker.shutdown().await {
+        eprintln!("{error}");
+    }
     served
 }
