@@ -547,8 +547,8 @@ pub enum KinesisError {
     /// A [bounded read](crate::KinesisStream::stop_at) wrote dead letters, and acknowledged no record apart from
     /// skipped ones. The next run continues after these records.
     #[error(
-        "every record of the job became a dead letter: look for a changed schema or a mistake in the program, and then \
-         redrive the dead letters ({report})"
+        "the job has written dead letters, and no record has succeeded: look for a changed schema or a mistake in the \
+         program, and then redrive the dead letters ({report})"
     )]
     #[non_exhaustive]
     NothingSucceeded {

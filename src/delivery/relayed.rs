@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::{Duration, Instant};
 
-pub(crate) use crate::delivery::part_stages::PartRank;
+pub(crate) use crate::delivery::{part_stages::PartRank, step::OpenReadGuard};
 use crate::{
     budget::WaitingBytesGuard,
     delivery::{acker::Acker, delivered_record::SplitRecord},
@@ -55,6 +55,12 @@ impl SourceOffset {
 /// dropped.
 pub(crate) fn count_waiting_bytes(acker: &Acker, bytes: usize) -> WaitingBytesGuard {
     acker.delivered.handle.state.returned_bytes.track_bytes(bytes)
+}
+
+/// Keeps the acker's subscription from ending until the guard is dropped, if it is a bounded read (B6).
+#[inline]
+pub(crate) fn keep_read_open(acker: &Acker) -> Option<OpenReadGuard> {
+    OpenReadGuard::for_shard(&acker.delivered.handle)
 }
 
 /// Returns the backoff that would follow a nack of this delivery (A7).

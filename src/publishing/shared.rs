@@ -9,7 +9,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -25,6 +25,7 @@ use crate::{
         Connection,
         sinks::{FlushFuture, FlushOnShutdown},
     },
+    delivery::relayed::keep_read_open,
     error::{KinesisError, chain::ErrorChain},
     kinesis::Service,
     publishing::{
@@ -60,6 +61,8 @@ pub(super) struct SinkShared {
     settled_watermark: Watched<u64>,
     /// The number of failures that were only logged, because no handle was left to return them.
     unreported_count: AtomicU64,
+    /// Whether a shutdown has already counted all unsent records as lost.
+    is_written_off: AtomicBool,
 }
 
 /// The result of a successful [`SinkShared::submit`].
@@ -84,6 +87,7 @@ impl SinkShared {
             sender_notify: Notify::new(),
             settled_watermark: Watched::new(0),
             unreported_count: AtomicU64::new(0),
+            is_written_off: AtomicBool::new(false),
         })
     }
 
@@ -124,6 +128,7 @@ impl SinkShared {
         item.wants_receipt = matches!(completion, Completion::Caller(_));
         item.context.completion = completion;
         item.context.handle = handle;
+        item.context.open_read = item.context.acker().and_then(keep_read_open);
         let (wait_id, should_wake_sender) = state.submit(item, now);
         let has_failures = !state.failures.is_empty() || state.failures.has_copy(handle);
         drop(state);
@@ -223,6 +228,13 @@ impl SinkShared {
         self.state().stats(Instant::now())
     }
 
+    /// Counts a failure that nobody can receive, unless a shutdown has already counted its record as unsent.
+    fn count_late_loss(&self, failure: &PublishError) {
+        if !self.is_written_off.load(Ordering::Relaxed) {
+            self.count_lost(failure);
+        }
+    }
+
     fn count_lost(&self, failure: &PublishError) {
         if !failure.is_given_back() {
             self.connection.sinks.count_lost(&self.stream, 1, Some(failure.cause()));
@@ -237,7 +249,7 @@ impl SinkShared {
     /// logged as a warning, because an outage fails thousands of records.
     fn log_unreported(&self, failures: impl IntoIterator<Item = PublishError>) {
         for failure in failures {
-            self.count_lost(&failure);
+            self.count_late_loss(&failure);
             let (stream, error) = (&self.stream, ErrorChain(&failure));
             if self.unreported_count.fetch_add(1, Ordering::Relaxed) == 0 {
                 tracing::warn!(%stream, %error, "a record was not published, and its sink is dropped");
@@ -260,6 +272,7 @@ impl FlushOnShutdown for SinkShared {
     /// Logs the records that are still unpublished when a shutdown reaches its deadline. Relayed records that the next
     /// start reads again get a warning. The other records get an error, because they are lost if the program exits.
     fn report_unsent(&self) {
+        self.is_written_off.store(true, Ordering::Relaxed);
         let state = self.state();
         let PublishStats { in_flight, waiting, .. } = state.stats(Instant::now());
         let relayed = state.relays.resumable_count() as u64;

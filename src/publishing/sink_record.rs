@@ -2,7 +2,10 @@
 
 use crate::{
     budget::WaitingBytesGuard,
-    delivery::{Acker, relayed::count_waiting_bytes},
+    delivery::{
+        Acker,
+        relayed::{OpenReadGuard, count_waiting_bytes},
+    },
     publishing::{admission::Reservation, completion::Completion, pending_record::PendingRecord, unreported::HandleId},
 };
 
@@ -23,6 +26,9 @@ pub(super) struct SinkRecordContext {
     /// Set once a relayed record has been held back. Dropping the guard can wake a task, so it must not be dropped
     /// under the sink's lock.
     pub(super) waiting_bytes: Option<Box<WaitingBytesGuard>>,
+    /// Set for a record that is relayed from a bounded read. Drop it only after the delivery is settled or nacked, and
+    /// not under the sink's lock.
+    pub(super) open_read: Option<OpenReadGuard>,
 }
 
 impl SinkRecordContext {

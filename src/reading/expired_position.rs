@@ -12,8 +12,8 @@
 //! An expired position alone does not prove a loss, and a service only warns of it. The time at which the previous
 //! bounded read stopped can rule out a loss.
 //!
-//! **A bounded read must show that it has missed nothing,** so for its first page, traffic is no condition. See
-//! [`ExpiredPositionDetector::check_start_of_job`].
+//! **A bounded read must show that it has missed nothing,** so for it, traffic is no condition. See
+//! [`ExpiredPositionDetector::check_job`].
 //!
 //! All times are Unix milliseconds on the service's clock. The *horizon* is the current time minus the retention
 //! period.
@@ -71,8 +71,6 @@ pub(crate) struct ExpiredPositionDetector {
     rechecked_record: Option<SequenceNumber>,
     /// Records from before this time are not required, because an earlier bounded read has already read them.
     required_from: Option<i64>,
-    /// Whether a page has shown where the shard continues: it had a record, or was at the tip.
-    has_continued: bool,
 }
 
 impl ExpiredPositionDetector {
@@ -89,17 +87,12 @@ impl ExpiredPositionDetector {
         self.required_from = if is_finished { Some(i64::MAX) } else { stopped_at };
     }
 
-    pub(crate) fn has_previous_stop(&self) -> bool {
-        self.required_from.is_some()
-    }
-
     /// Advances `read_until` past a page that will be delivered, so that a later page can be checked for records that
     /// expired in between.
     ///
     /// On the first page, and again when a recheck finds that Kinesis still retains its record, also starts the grace
     /// period for a reader at the edge of the retention period, where records expire just ahead of it.
-    pub(crate) fn record_page(&mut self, PageTimes { records, is_at_tip, now }: PageTimes<'_>) {
-        self.has_continued |= is_at_tip || !records.is_empty();
+    pub(crate) fn record_page(&mut self, PageTimes { records, now, .. }: PageTimes<'_>) {
         self.read_until = self.read_until.max(records.positions().next_back().and_then(|(_, arrived_at)| arrived_at));
         let is_record_retained = self
             .rechecked_record
@@ -143,44 +136,54 @@ impl ExpiredPositionDetector {
         }
     }
 
-    /// Checks the first page of a bounded read that resumes at stored progress. Returns `None` for any other page, to
-    /// which [`check_continuity`](Self::check_continuity) applies.
+    /// Returns whether a time is known up to which all records were read.
+    pub(crate) fn has_time(&self) -> bool {
+        self.required_from.or(self.read_until).is_some()
+    }
+
+    /// Like [`check_continuity`](Self::check_continuity), for a bounded read.
     ///
-    /// Records count as lost if the time up to which all were read has clearly expired, or if that time is unknown,
-    /// unless Kinesis still retains the position's record. A job that is only slightly late has lost records if one was
-    /// due in the time that it has missed.
-    pub(crate) fn check_start_of_job(
+    /// Records count as lost if the time up to which all were read has clearly expired, or if a checkpoint has no such
+    /// time, unless Kinesis still retains the position's record. A job that is only slightly late has lost records if
+    /// one was due in the time that it has missed.
+    pub(crate) fn check_job(
         &self,
         resume: &Origin,
         page: PageTimes<'_>,
         stop: &StopPoint,
         retention: i64,
-    ) -> Option<Continuity> {
+    ) -> Continuity {
         let (first, horizon) = (page.records.positions().next(), page.now.saturating_sub(retention));
         let read_until = self.required_from.max(self.read_until);
-        if self.has_continued || first.is_none() && !page.is_at_tip || read_until.is_none() && resume.record().is_none()
-        {
-            return None;
-        }
+        let is_new_start = read_until.is_none() && resume.record().is_none();
         let is_all_read = matches!(stop, StopPoint::Time(end) if Some(*end) <= read_until);
-        let missed = read_until.map_or(i64::MAX, |until| horizon.saturating_sub(until));
-        let from_horizon = first.and_then(|(_, arrived_at)| arrived_at).unwrap_or(page.now).saturating_sub(horizon);
+        if first.is_none() && !page.is_at_tip || is_new_start || is_all_read {
+            return Continuity::NoSignOfLoss;
+        }
+        let continues_at = first.and_then(|(_, arrived_at)| arrived_at).unwrap_or(page.now);
+        // A server may keep records for longer than it promises, so the page can begin before the horizon.
+        let missed = read_until.map_or(i64::MAX, |until| horizon.min(continues_at).saturating_sub(until));
+        let from_horizon = continues_at.saturating_sub(horizon);
         let was_record_due = missed >= mean_gap(page, horizon) && from_horizon <= RETENTION_EDGE_MILLIS;
-        Some(match resume.record() {
-            _ if is_all_read || missed <= 0 => Continuity::NoSignOfLoss,
-            Some(record) if first.is_some_and(|(first, _)| first == record.as_str()) => Continuity::NoSignOfLoss,
-            _ if missed <= TOLERANCE_MILLIS && !was_record_due => Continuity::NoSignOfLoss,
-            _ if missed <= GRACE_MILLIS && !was_record_due => Continuity::PossibleLoss,
-            Some(record) if self.rechecked_record.as_ref() != Some(record) => Continuity::NeedsRecheck(record.clone()),
-            // The first record is clearly older than the retention period, so this server keeps records for longer.
-            None if from_horizon < -GRACE_MILLIS => Continuity::NoSignOfLoss,
+        // A reader that starts at the oldest record needs a moment to get ahead of the expiry.
+        let is_tolerated = !was_record_due || self.read_until > self.required_from;
+        match (resume.record(), resume) {
+            _ if missed <= 0 || missed <= TOLERANCE_MILLIS && is_tolerated => Continuity::NoSignOfLoss,
+            (Some(record), _) if first.is_some_and(|(first, _)| first == record.as_str()) => Continuity::NoSignOfLoss,
+            _ if missed <= GRACE_MILLIS && !was_record_due && from_horizon >= 0 => Continuity::PossibleLoss,
+            (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
+                Continuity::NeedsRecheck(record.clone())
+            }
+            // The recheck found the record, alone on its page, and the reader has continued after it.
+            (_, Origin::After(_)) => Continuity::NoSignOfLoss,
+            (None, _) if from_horizon < -GRACE_MILLIS => Continuity::NoSignOfLoss,
             _ => Continuity::Lost,
-        })
+        }
     }
 
     /// Returns whether the previous bounded read had already read all records that have expired by `now`. Returns
-    /// `false` if there was no such read. For a job, `true` includes a slight delay, which the check of its first page
-    /// then judges.
+    /// `false` if there was no such read. For a job, `true` includes a slight delay, which
+    /// [`check_job`](Self::check_job) then judges.
     pub(crate) fn has_missed_nothing(&self, now: i64, retention: i64, is_job: bool) -> bool {
         let tolerance = if is_job { GRACE_MILLIS } else { TOLERANCE_MILLIS };
         self.required_from >= Some(now.saturating_sub(retention).saturating_sub(tolerance))
@@ -318,18 +321,18 @@ mod tests {
         let (gone, kept) = (Origin::At(SequenceNumber::from("2").into()), Origin::At(SequenceNumber::from("7").into()));
         // How late the job is, its position, when the first record arrived, the time between two, and the verdict.
         let table = [
-            (Some(0), &gone, 0, 10, Some(NoSignOfLoss)),
-            (Some(1_000), &gone, 0, 10, Some(Lost)),
-            (Some(1_000), &gone, 7 * HOUR, 10, Some(NoSignOfLoss)),
-            (Some(600_000), &gone, 7 * HOUR, 10, Some(PossibleLoss)),
-            (Some(600_001), &gone, 7 * HOUR, 10, Some(Lost)),
-            (Some(HOUR), &Origin::After("1".into()), 7 * HOUR, 10, Some(NeedsRecheck("1".into()))),
-            (Some(HOUR), &kept, 7 * HOUR, 10, Some(NoSignOfLoss)),
-            (Some(HOUR), &Origin::Horizon, 7 * HOUR, 10, Some(Lost)),
-            (Some(HOUR), &Origin::Horizon, -HOUR, 10, Some(NoSignOfLoss)),
-            (None, &gone, 7 * HOUR, HOUR, Some(Lost)),
-            (None, &kept, 7 * HOUR, HOUR, Some(NoSignOfLoss)),
-            (None, &Origin::Horizon, 0, 10, None),
+            (Some(0), &gone, 0, 10, NoSignOfLoss),
+            (Some(1_000), &gone, 0, 10, Lost),
+            (Some(1_000), &gone, 7 * HOUR, 10, NoSignOfLoss),
+            (Some(600_000), &gone, 7 * HOUR, 10, PossibleLoss),
+            (Some(600_001), &gone, 7 * HOUR, 10, Lost),
+            (Some(HOUR), &Origin::After("1".into()), 7 * HOUR, 10, NeedsRecheck("1".into())),
+            (Some(HOUR), &kept, 7 * HOUR, 10, NoSignOfLoss),
+            (Some(HOUR), &Origin::Horizon, 7 * HOUR, 10, Lost),
+            (Some(2 * HOUR), &Origin::Horizon, -HOUR, 10, NoSignOfLoss),
+            (None, &gone, 7 * HOUR, HOUR, Lost),
+            (None, &kept, 7 * HOUR, HOUR, NoSignOfLoss),
+            (None, &Origin::Horizon, 0, 10, NoSignOfLoss),
         ];
         for (late, resume, first, gap, verdict) in table {
             let mut position = ExpiredPositionDetector::default();
@@ -337,12 +340,8 @@ mod tests {
             position.set_previous_stop(late.map(|late: i64| -late), Some(&StopPoint::Tip));
             let records = records((0..5).map(|number| first + number * gap));
             let page = PageTimes { records: &records, is_at_tip: true, now: 24 * HOUR };
-            let check = |position: &ExpiredPositionDetector| {
-                position.check_start_of_job(resume, page, &StopPoint::Tip, 24 * HOUR)
-            };
-            assert_eq!(check(&position), verdict, "{late:?} {resume:?} {first} {gap}");
-            position.record_page(page);
-            assert_eq!(check(&position), None);
+            let judged = position.check_job(resume, page, &StopPoint::Tip, 24 * HOUR);
+            assert_eq!(judged, verdict, "{late:?} {resume:?} {first} {gap}");
         }
     }
 

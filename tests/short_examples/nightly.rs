@@ -134,7 +134,7 @@ async fn a_changed_schema_fails_the_job() {
     let site = Site::new().await;
     site.start(600).succeeds().await;
     site.put(ORDERS..ORDERS + 10, "client").await;
-    site.start(600).fails_with("every record of the job became a dead letter").await;
+    site.start(600).fails_with("no record has succeeded").await;
     site.put(ORDERS + 10..2 * ORDERS, "client").await;
     site.start(600).fails_with("stop_after_rejections").await;
     assert!(site.kinesis.records("orders-dead", "shardId-000000000000").await.len() <= 110);

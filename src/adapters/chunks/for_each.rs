@@ -97,10 +97,11 @@ impl<S, T, E, Fut> ChunkCalls<S, T, E, Fut> {
     }
 
     /// Returns `Ready` once a bounded read has outlasted the drain of its close, so that a call that hangs cannot keep
-    /// the job from ending at its deadline. The result is the source's error, if any.
+    /// the job from ending at its deadline, or once it has failed beside a service. The result is the source's error,
+    /// if any.
     fn poll_job_overdue(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
         let this = self.project();
-        if !this.buffer.input.reads_only_ranges() {
+        if !this.buffer.input.reads_only_ranges() && !this.buffer.input.poll_failed_job_beside_service(cx) {
             return Poll::Pending;
         }
         this.buffer.input.poll_drain_expired(this.call.is_some(), cx).map(|()| this.buffer.take_failure())

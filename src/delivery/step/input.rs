@@ -442,7 +442,8 @@ impl StepInput {
     ///
     /// This is the case when all subscriptions have closed [past their drain](Self::is_drain_expired), and this step
     /// `has_calls` running, some step still held deliveries, or a signal requested the close. Otherwise the idle step
-    /// continues, because another subscription may follow.
+    /// continues, because another subscription may follow. The step also ends for a
+    /// [failed job](Self::poll_failed_job_beside_service).
     pub(crate) fn poll_drain_expired(&mut self, has_calls: bool, cx: &mut Context<'_>) -> Poll<()> {
         let is_registered = self.close_waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
         if is_registered && self.contexts().all(|context| context.lifecycle.is_running()) {
@@ -452,6 +453,9 @@ impl StepInput {
         for source in &mut self.sources {
             _ = source.drain_expiry.poll_unpin(cx);
             source.warn_if_dropped();
+        }
+        if self.poll_failed_job_beside_service(cx) {
+            return Poll::Ready(());
         }
         if self.poll_sources_closed(cx).is_pending() || !self.is_drain_expired() {
             return Poll::Pending;
@@ -514,6 +518,19 @@ impl StepInput {
         !self.sources.is_empty() && self.contexts().all(|context| context.settings.must_reach_stop)
     }
 
+    /// Returns `true` if the last step of a pipeline must end, because a job among its sources has failed while a
+    /// subscription without an end keeps its input open. Other jobs are left to finish.
+    pub(crate) fn poll_failed_job_beside_service(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_service = |context: &SubscriptionContext| context.lifecycle.is_running() && !context.is_job();
+        self.reports_outcome
+            && self.contexts().any(is_service)
+            && self.sources.iter_mut().any(|source| {
+                !source.context.lifecycle.is_running()
+                    && source.poll_closed(cx).is_ready()
+                    && source.context.job_outcome().is_err()
+            })
+    }
+
     /// Returns whether a bounded read among the sources has failed, and only its stream can tell the program so.
     pub(crate) fn has_unreported_outcome(&self) -> bool {
         self.contexts().any(|context| !context.job.has_reporting_step() && context.job_outcome().is_err())
@@ -529,7 +546,9 @@ impl StepInput {
     /// this after dropping the source: a subscription that still runs then was only lent to the step, and is ignored.
     pub(crate) fn poll_job_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
         for source in &mut self.sources {
-            if source.context.is_job() && !source.context.lifecycle.is_running() {
+            if source.context.lifecycle.is_running() {
+                source.context.job.is_counted.store(false, Relaxed);
+            } else if source.context.is_job() {
                 ready!(source.poll_closed(cx));
             }
         }

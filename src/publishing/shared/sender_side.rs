@@ -129,13 +129,13 @@ impl SinkShared {
         let (mut failures, mut reusable) = (Vec::new(), Vec::with_capacity(settled.len()));
         for SettledRecord { mut item, outcome, .. } in settled {
             if !matches!((&item.context.completion, &outcome), (Completion::Sink, Ok(None))) {
-                let SinkRecordContext { completion, handle, .. } = mem::take(&mut item.context);
+                let SinkRecordContext { completion, handle, open_read: _open_read, .. } = mem::take(&mut item.context);
                 // A cancelled `publish_all` stops its sender, and so withdraws its records instead of losing them.
                 if let Err(failure) = &outcome
                     && completion.is_abandoned()
                     && !self.state().is_sender_stopped
                 {
-                    self.count_lost(failure);
+                    self.count_late_loss(failure);
                 }
                 failures.extend(completion.resolve(outcome).map(|failure| (handle, failure)));
             }

@@ -267,7 +267,7 @@ impl ShardReader {
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
         let page =
             PageTimes { records: &response.records, is_at_tip: response.response_lag == Some(Duration::ZERO), now };
-        let has_no_history = self.is_only_sink_durable() && !self.expired_position.has_previous_stop();
+        let has_no_history = self.is_only_sink_durable() && !self.expired_position.has_time();
         let classify = |retention| {
             let (retention, position) = (millis(retention), &self.expired_position);
             let continuity = position.check_continuity(&self.resume_at, page, retention);
@@ -279,7 +279,7 @@ impl ShardReader {
                 }
                 // Nothing has expired in a stream that is younger than its retention.
                 Some((stop, job)) if job.stream_created < now.saturating_sub(retention) => {
-                    position.check_start_of_job(&self.resume_at, page, stop, retention).unwrap_or(continuity)
+                    position.check_job(&self.resume_at, page, stop, retention)
                 }
                 _ => continuity,
             }

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use super::SubscriptionContext;
 use crate::{
     error::KinesisError,
-    state::{job::JobEnd, shard::RecordTotals},
+    state::{job::JobEnd, lifecycle::CloseCause, shard::RecordTotals},
     types::close_report::{CloseReport, Shortfall},
     util::mutex::lock,
 };
@@ -13,7 +13,9 @@ use crate::{
 impl SubscriptionContext {
     /// Returns whether the end of this subscription has an outcome that the program must learn.
     pub(crate) fn is_job(&self) -> bool {
-        self.settings.must_reach_stop || self.job.is_counted.load(Relaxed)
+        // `take` does not make a job of a service that is stopped before it has reached that count.
+        let is_stopped = matches!(self.lifecycle.cause(), Some(CloseCause::Request | CloseCause::Signal));
+        self.settings.must_reach_stop || self.job.is_counted.load(Relaxed) && !is_stopped
     }
 
     /// Completes and logs `report`, ends the stream, and marks the subscription as over.
@@ -56,8 +58,9 @@ impl SubscriptionContext {
     pub(crate) fn job_outcome(&self) -> Result<(), KinesisError> {
         let Some(report) = self.lifecycle.report() else { return Ok(()) };
         let Some(shortfall) = &report.shortfall else { return Ok(()) };
-        let loss = || self.events.first_loss().filter(|_| *shortfall == Shortfall::Gap);
-        Err(self.fatal_error.get().cloned().or_else(loss).unwrap_or_else(|| match shortfall {
+        // The next run does not report a loss again, so the loss goes before a fatal error.
+        let loss = self.events.first_loss().filter(|_| *shortfall == Shortfall::Gap);
+        Err(loss.or_else(|| self.fatal_error.get().cloned()).unwrap_or_else(|| match shortfall {
             Shortfall::NothingSucceeded => KinesisError::NothingSucceeded { report: Arc::clone(&report) },
             _ => KinesisError::Incomplete { report: Arc::clone(&report) },
         }))

@@ -100,6 +100,8 @@ pub(crate) struct LeaseTerm {
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
     pub(super) inherited_ack: Option<(Checkpoint, ExtendedSequenceNumber)>,
+    /// The row's checkpoint at the take, and the time at which an earlier bounded read had stopped there.
+    inherited_stop: Option<(Checkpoint, i64)>,
     /// The creation time of the stream.
     stream_created: Option<i64>,
     /// The time of the consumer's first start. Set only while that time has yet to be stored in another shard's row
@@ -144,6 +146,7 @@ impl LeaseTerm {
                 .remembers_acks()
                 .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
             inherited_ack: row.checkpoint.clone().zip(newest_ack(row)),
+            inherited_stop: row.checkpoint.clone().zip(marks.stopped_at),
             stream_created: row.stream_created,
             first_start: None,
             had_marks: ack_mark::has_ack_mark(row)
@@ -587,7 +590,7 @@ impl LeaseTerm {
             (self.checkpointer.reposition().cloned(), &self.sink);
         // Acks are only written together with their checkpoint, so a plain renewal leaves them in the row.
         let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
-        let marks = if settings.resumes_from_sink() {
+        let mut marks = if settings.resumes_from_sink() {
             // `empty_sink_checkpoint` is needed only while the sink has no position.
             let empty_sink_checkpoint =
                 self.sink.empty_sink_checkpoint.clone().filter(|_| self.sink.stored_position() == PositionOrder::NONE);
@@ -608,8 +611,12 @@ impl LeaseTerm {
         // A store can replace a mark but cannot remove it. So every later write sends a mark, even if it is empty.
         // Otherwise the checkpoint would stay tentative after the sink has responded.
         self.had_marks |= marks.is_tentative;
-        let mark = (self.had_marks && !keeps_acks || marks != Marks::default())
-            .then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
+        let replaces_marks = self.had_marks && !keeps_acks || marks != Marks::default();
+        // An earlier stop stays true while the checkpoint stands, and spares the next run a false loss (H7).
+        let inherited_stop = self.inherited_stop.as_ref().filter(|(at, _)| row.is_some_and(|(row, _)| row == at));
+        marks.stopped_at = marks.stopped_at.max(inherited_stop.map(|(_, time)| *time));
+        let mark =
+            replaces_marks.then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
         // A renewal without a mark leaves the row's text alone.
         let acked = row
             .filter(|_| mark.is_some() || *store_op != StoreOp::Renew)

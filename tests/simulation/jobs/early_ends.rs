@@ -1,17 +1,18 @@
 //! Jobs that end before their range does: by a signal, a deadline or a step that ends the stream.
 
-use futures::StreamExt;
-use tokio::time::sleep;
+use futures::{SinkExt, StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Answer, Archived, BatchLoop, ConcurrentLoop, Database, ENDINGS, Handle, Job, Loop, STEPS, incomplete, job,
 };
 use crate::{
-    KinesisError,
+    Acker, FailureKind, KinesisError, Outgoing, PublishTo, TryChunkStreamExt,
     connection::Connection,
     simulation::{
         model::{
             harness::{Harness, millis, reliable, seconds},
+            put_service::{Outcome, PutService},
             script::{Fault, Rule},
         },
         pipelines::steps::{Item, index, items, look_up},
@@ -191,5 +192,63 @@ async fn shutdown_reports_an_incomplete_job_unless_that_would_hide_the_error_of_
         } else {
             incomplete(closed, ending);
         }
+    }
+}
+
+// B6, P6
+#[tokio::test(start_paused = true)]
+async fn a_relay_waits_for_its_target_until_its_deadline() {
+    for (outage, deadline, stored) in [(40, 900, 50), (100, 10, 0)] {
+        let (harness, started_at) = (Harness::new(&["a"]), Instant::now());
+        harness.kinesis.put("a", 50);
+        let is_down = move || started_at.elapsed() < seconds(outage);
+        let target =
+            PutService::new(
+                move |_, _| if is_down() { Outcome::Refused(FailureKind::Unreachable) } else { Outcome::Stored },
+            );
+        let sink = target.publisher().1.sink(PublishTo::new("s")).unwrap();
+        let source = harness.instance("me").subscribe(job().deadline(seconds(deadline))).await;
+        let closer = source.closer();
+        let pairs = source.map_ok(|record| (Outgoing::new("key", record.payload().clone()), Acker::from(record)));
+        let result = pairs.forward(sink.sink_err_into()).await;
+        assert_eq!((result.is_ok(), target.stored().len()), (stored > 0, stored), "{result:?}");
+        assert_eq!(closer.close().await.is_complete(), stored > 0);
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_failed_job_ends_a_step_beside_a_service_but_not_beside_another_job() {
+    for (ending, is_service) in STEPS[..4].iter().flat_map(|ending| [(*ending, true), (*ending, false)]) {
+        let (old, live, program) = (Harness::new(&["a"]), Harness::new(&["b"]), Job::new(ending));
+        old.kinesis.put("a", 1_000);
+        live.kinesis.put("b", 300);
+        let slow = |stream: crate::KinesisStream| stream.read_limit(10).reads_per_second(1);
+        let second = program.subscribe(&live, "me", slow(if is_service { reliable() } else { job() })).await;
+        let first = program.subscribe(&old, "me", slow(job().deadline(seconds(10)))).await;
+        incomplete(program.write_all(stream::select(items(second), items(first)).boxed()).await, ending);
+        assert_eq!(live.checkpoint("b").await == "after b299", !is_service, "{ending:?}");
+    }
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_service_is_no_job_because_a_step_gets_a_known_number_of_its_records() {
+    for is_lent in [false, true] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 20);
+        let service = Job::new(Handle).answering(|row| if index(row) == 3 { Answer::Fails } else { Answer::Stores });
+        let records = service.subscribe(&harness, "me", reliable()).await;
+        let context = std::sync::Arc::clone(records.context());
+        let mut rows = items(records.close_on(sleep(seconds(10))));
+        if is_lent {
+            let chunks = (&mut rows).take(5).try_chunks_timeout(5, millis(50));
+            chunks.try_for_each_chunk(|rows| service.write_and_settle(rows)).await.unwrap();
+            drop(rows);
+        } else {
+            service.write_all(rows.take(1_000_000).boxed()).await.unwrap();
+        }
+        context.close().await;
+        context.outcome_at_shutdown().unwrap();
     }
 }

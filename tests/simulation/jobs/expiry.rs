@@ -1,9 +1,9 @@
 //! Jobs whose records expire before they are read (H7, R6).
 
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep};
 
-use super::{ENDINGS, Handle, Job, Loop, job};
+use super::{Answer, ENDINGS, Handle, Job, Loop, job};
 use crate::{
     ErrorClass, KinesisError, KinesisPosition,
     simulation::{
@@ -186,5 +186,47 @@ async fn a_start_at_the_retention_or_before_a_young_stream_is_not_refused() {
         shard.pass(hours, 60);
         nightly.run(&shard.harness, job().start_at(KinesisPosition::ago(ago))).await.unwrap();
         assert!(nightly.rows() >= hours.min(24));
+    }
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn records_that_expire_during_a_run_are_a_loss() {
+    for (is_office, stall, is_lost) in [(false, 0, false), (false, 100, true), (true, 0, false), (true, 1_200, true)] {
+        let mut shard = Expiring::new(24);
+        let day = |shard: &mut Expiring| if is_office { office_day(shard) } else { shard.pass(1_440, 1) };
+        day(&mut shard);
+        Job::new(Handle).run(&shard.harness, job()).await.unwrap();
+        let all = day(&mut shard).min(1_440);
+        let mut records = shard.subscribe(job().read_limit(5)).await;
+        next(&mut records).await.ack();
+        sleep(seconds(5)).await;
+        shard.idle(stall);
+        sleep(seconds(400)).await;
+        let stats = records.stats_handle();
+        let result = records.try_for_each(async |record| Ok(record.ack())).await;
+        assert_eq!(result.err().map(|error| error.class()), is_lost.then_some(ErrorClass::Loss), "{is_office} {stall}");
+        assert_eq!(stats.snapshot().shards[0].acked < all as u64, is_lost);
+    }
+}
+
+// H7
+#[tokio::test(start_paused = true)]
+async fn a_run_that_moves_no_checkpoint_keeps_the_stop_of_the_run_before() {
+    for (ending, is_earlier_window) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+        let (mut shard, nightly) = (Expiring::new(72), Job::new(ending));
+        office_day(&mut shard);
+        let earlier = KinesisPosition::timestamp(shard.harness.kinesis.millis() - 8 * 3_600_000);
+        for _ in 0..3 {
+            nightly.run(&shard.harness, job()).await.unwrap();
+            shard.idle(24 * 60);
+        }
+        shard.pass(5, 1);
+        let nightly = nightly.answering(|_| Answer::IsDown);
+        let stream = if is_earlier_window { job().stop_at(earlier) } else { job().deadline(seconds(60)) };
+        assert_eq!(nightly.run(&shard.harness, stream).await.is_ok(), is_earlier_window, "{ending:?}");
+        let nightly = nightly.answering(|_| Answer::Stores);
+        nightly.run(&shard.harness, job()).await.unwrap_or_else(|error| panic!("{ending:?}: {error}"));
+        assert_eq!(nightly.rows(), 101, "{ending:?}");
     }
 }

@@ -142,3 +142,14 @@ async fn a_shutdown_fails_for_the_failed_records_that_no_call_has_reported() {
         }
     }
 }
+
+// L7
+#[tokio::test(start_paused = true)]
+async fn a_record_that_fails_after_a_shutdown_has_reported_it_is_not_reported_again() {
+    let (connection, publisher) = PutService::new(|_, _| Outcome::Refused(FailureKind::Unreachable)).publisher();
+    let brokers = [connection.join().unwrap(), connection.join().unwrap()];
+    send(&mut publisher.sink(to()).unwrap(), records("a")).await;
+    connection.leave(brokers[0]).await.unwrap_err();
+    sleep(seconds(600)).await;
+    connection.leave(brokers[1]).await.unwrap();
+}
