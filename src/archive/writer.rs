@@ -159,10 +159,10 @@ impl Archive {
                 input.record_busy_since(poll_started_at);
                 input.poll_drain_expired(committer.has_unfinished(), cx).map(Ok)
             });
-            let committed = committed_or_overdue.await;
+            let result = committed_or_overdue.await;
             let mut input = lock(&gate).input.take();
             lock(&new_source).take().inspect(|shard| input.on_item(shard));
-            input.end_with(committed)?;
+            input.end_with(result)?;
             input
         };
         input.end_with(error.map_or(Ok(()), Err))?;

@@ -43,9 +43,14 @@ pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct SinkRegistry {
     sinks: Mutex<Vec<Weak<dyn FlushOnShutdown>>>,
-    /// By stream, the number of accepted records that were not stored and that no call has reported, and the first
-    /// failure among them.
-    lost: Mutex<BTreeMap<Arc<str>, (u64, Option<KinesisError>)>>,
+    lost: Mutex<BTreeMap<Arc<str>, LostRecords>>,
+}
+
+/// The accepted records of one stream that were not stored, and that no call has reported.
+#[derive(Debug, Default)]
+struct LostRecords {
+    count: u64,
+    first_cause: Option<KinesisError>,
 }
 
 impl SinkRegistry {
@@ -63,7 +68,7 @@ impl SinkRegistry {
     /// Records that no call will report the loss of these `records`, so that the next shutdown does.
     pub(crate) fn count_lost(&self, stream: &Arc<str>, records: u64, cause: Option<&KinesisError>) {
         let mut lost = lock(&self.lost);
-        let (count, first_cause) = lost.entry(Arc::clone(stream)).or_default();
+        let LostRecords { count, first_cause } = lost.entry(Arc::clone(stream)).or_default();
         *count += records;
         if first_cause.is_none() {
             *first_cause = cause.cloned();
@@ -87,15 +92,19 @@ impl SinkRegistry {
             biased;
             _ = join_all(sends) => {}
             () = deadline => {
-                sinks.iter().for_each(|sink| sink.report_unsent());
+                for sink in &sinks {
+                    sink.report_unsent();
+                }
                 // Unregister these sinks, or the shutdown of the next clone would wait for them again.
                 lock(&self.sinks).retain(|known| !sinks.iter().any(|sink| known.ptr_eq(&Arc::downgrade(sink))));
             }
         }
-        sinks.iter().for_each(|sink| sink.count_failures());
+        for sink in &sinks {
+            sink.count_failures();
+        }
         let first = mem::take(&mut *lock(&self.lost)).pop_first();
-        first.map_or(Ok(()), |(stream, (records, cause))| {
-            Err(KinesisError::Unpublished { stream, records, source: cause.map(Arc::new) })
+        first.map_or(Ok(()), |(stream, LostRecords { count, first_cause })| {
+            Err(KinesisError::Unpublished { stream, records: count, source: first_cause.map(Arc::new) })
         })
     }
 }

@@ -78,7 +78,7 @@ impl Site {
     }
 
     async fn assert_whole(&self) {
-        assert_eq!(self.rows().await, Vec::from_iter(0..ORDERS));
+        assert_eq!(self.rows().await, (0..ORDERS).collect::<Vec<_>>());
     }
 }
 

@@ -96,7 +96,7 @@ fn the_readme_shows_three_examples_and_their_dependencies() {
 
 #[test]
 fn the_guide_on_jobs_shows_the_nightly_example() {
-    assert_eq!(block(include_str!("../../docs/jobs.md"), "rust,no_run"), Vec::from_iter(code(NIGHTLY).lines()));
+    assert_eq!(block(include_str!("../../docs/jobs.md"), "rust,no_run"), code(NIGHTLY).lines().collect::<Vec<_>>());
 }
 
 #[test]

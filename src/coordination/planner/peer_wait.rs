@@ -21,14 +21,17 @@ use crate::{
     util::truncate::truncate,
 };
 
+/// The checkpoint and the epoch of each row.
+type RowStates = BTreeMap<ShardId, (Option<Checkpoint>, u64)>;
+
 /// Watches the lease rows of a bounded read.
 #[derive(Debug)]
 pub(super) struct PeerWait {
     stop: StopPoint,
     /// The time before which an owner must have read all records of its shard, in Unix milliseconds.
     required_time: i64,
-    /// The checkpoint and the epoch of each row, and the time since which none has changed.
-    last_change: Option<(BTreeMap<ShardId, (Option<Checkpoint>, u64)>, Instant)>,
+    /// The last state of the rows, and the time since which it has not changed.
+    last_change: Option<(RowStates, Instant)>,
     /// When the rows last showed the end of a shard that is listed as open. Cleared by a later listing.
     unlisted_end_at: Option<Instant>,
 }
@@ -74,7 +77,8 @@ impl PeerWait {
         };
         self.last_change = Some((rows, since));
         let held_by_other = |shard: &ShardId| {
-            let row = table.row(shard).filter(|row| table.has_other_owner(row) && !local.view(shard).is_held())?;
+            // Holding the lease is not enough: the rows can show its loss before a renewal does.
+            let row = table.row(shard).filter(|row| table.has_other_owner(row) && !local.view(shard).is_at_tip())?;
             let owner = row.owner.as_deref().filter(|_| !self.has_reached_stop(row))?;
             Some(PeerShard { shard: shard.clone(), owner: Arc::from(truncate(owner)) })
         };

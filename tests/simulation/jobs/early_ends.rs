@@ -1,5 +1,7 @@
 //! Jobs that end before their range does: by a signal, a deadline or a step that ends the stream.
 
+use std::sync::Arc;
+
 use futures::{SinkExt, StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
@@ -178,7 +180,7 @@ async fn shutdown_reports_an_incomplete_job_unless_that_would_hide_the_error_of_
         let (harness, nightly, connection) = (Harness::new(&["a"]), Job::new(ending), Connection::default());
         harness.kinesis.put("a", 30);
         let instance = harness.instance("me");
-        connection.open(instance.service.clone());
+        connection.open(Arc::clone(&instance.service) as _);
         let (broker, context) = (connection.join().unwrap(), instance.context(nightly.resume(job())));
         connection.register_subscription(broker, &context).await.unwrap();
         let rows = items(start(context).await.unwrap()).take(20);
@@ -239,7 +241,7 @@ async fn a_service_is_no_job_because_a_step_gets_a_known_number_of_its_records()
         harness.kinesis.put("a", 20);
         let service = Job::new(Handle).answering(|row| if index(row) == 3 { Answer::Fails } else { Answer::Stores });
         let records = service.subscribe(&harness, "me", reliable()).await;
-        let context = std::sync::Arc::clone(records.context());
+        let context = Arc::clone(records.context());
         let mut rows = items(records.close_on(sleep(seconds(10))));
         if is_lent {
             let chunks = (&mut rows).take(5).try_chunks_timeout(5, millis(50));

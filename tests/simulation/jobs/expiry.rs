@@ -131,7 +131,7 @@ async fn a_job_accepts_a_gap_with_tolerant_with() {
         let records = subscription.tolerant_with(move |error| sender.send(error.class()).unwrap());
         let rows = records.map(|record| Ok(record?.map(|_| String::new())));
         nightly.write_all(rows.boxed()).await.unwrap();
-        assert_eq!(Vec::from_iter(losses.try_iter()), [ErrorClass::Loss], "{ending:?}");
+        assert_eq!(losses.try_iter().collect::<Vec<_>>(), [ErrorClass::Loss], "{ending:?}");
     }
 }
 
@@ -204,7 +204,7 @@ async fn records_that_expire_during_a_run_are_a_loss() {
         shard.idle(stall);
         sleep(seconds(400)).await;
         let stats = records.stats_handle();
-        let result = records.try_for_each(async |record| Ok(record.ack())).await;
+        let result = records.map_ok(crate::Delivery::ack).try_collect::<()>().await;
         assert_eq!(result.err().map(|error| error.class()), is_lost.then_some(ErrorClass::Loss), "{is_office} {stall}");
         assert_eq!(stats.snapshot().shards[0].acked < all as u64, is_lost);
     }

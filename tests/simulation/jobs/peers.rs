@@ -6,8 +6,13 @@ use tokio::time::sleep;
 use super::{ENDINGS, Handle, Job, incomplete, job};
 use crate::{
     KinesisPosition,
+    lease::Held,
     simulation::{
-        model::harness::{Harness, millis, next, seconds},
+        model::{
+            harness::{Harness, millis, next, seconds},
+            script::{Fault, Rule},
+            scripted_table::TableOp,
+        },
         pipelines::steps::{items, look_up},
     },
 };
@@ -106,4 +111,27 @@ async fn a_job_that_loses_a_lease_at_its_end_is_not_ok() {
     let (result, ()) = join(nightly.run(&harness, job()), steal).await;
     result.unwrap();
     assert_eq!(harness.checkpoint("a").await, "after a7");
+}
+
+// B6, E2
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_for_the_new_owner_of_a_lease_whose_loss_it_has_not_noticed() {
+    let (harness, nightly) = (Harness::new(&["a"]), Job::new(Handle));
+    let instance = harness.instance("me");
+    let subscription =
+        instance.subscribe(job().stop_at(KinesisPosition::timestamp(harness.kinesis.millis() + 60_000))).await;
+    instance.table.script.plan_first(Rule::on(TableOp::Renew).always(), Fault::Hang);
+    let thief = async {
+        harness.steal("a", "thief").await;
+        let row = harness.row("a").await.unwrap();
+        let held = Held { key: row.key, owner: "thief".into(), epoch: row.epoch };
+        for _ in 0..30 {
+            harness.table().renew(&held).await.unwrap();
+            sleep(seconds(1)).await;
+        }
+    };
+    tokio::select! {
+        result = nightly.write_all(items(subscription)) => panic!("the job ends before its stop time: {result:?}"),
+        () = thief => {}
+    }
 }

@@ -52,7 +52,9 @@ async fn stop_after_rejections_limits_the_dead_letters_of_all_shards_and_batches
     for (ending, shards) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 4), (ending, 12)]) {
         let names: Vec<_> = ('a'..='z').take(shards).map(String::from).collect();
         let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-        names.iter().for_each(|shard| harness.kinesis.put(shard, 1_704 / shards));
+        for shard in &names {
+            harness.kinesis.put(shard, 1_704 / shards);
+        }
         let mut nightly = Job::new(ending).answering(|_| Answer::Rejects);
         let subscription = nightly.subscribe(&harness, "me", job().stop_after_rejections(100)).await;
         let closer = subscription.closer();

@@ -338,10 +338,9 @@ impl Program {
             }
         }
         match result {
-            Err(KinesisError::Incomplete { report }) if !self.is_closing() && !is_cut_off => {
-                if report.left == 0 && report.held_by_others.is_empty() {
-                    self.world.oracle().violate(format!("false alarm: {} has nothing left: {report}", self.owner));
-                }
+            Err(KinesisError::Incomplete { .. }) if self.is_closing() || is_cut_off => {}
+            Err(KinesisError::Incomplete { report }) if report.left == 0 && report.held_by_others.is_empty() => {
+                self.world.oracle().violate(format!("false alarm: {} has nothing left: {report}", self.owner));
             }
             Err(KinesisError::NothingSucceeded { report }) if report.set_aside == 0 => {
                 self.world.oracle().violate(format!("false alarm: {} has no dead letter: {report}", self.owner));
