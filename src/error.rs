@@ -409,10 +409,7 @@ pub enum KinesisError {
 
     /// The stream was deleted and recreated under the same name. The library ignores the old stream's checkpoints, and
     /// reads the new stream from its oldest record.
-    #[error(
-        "stream {stream} was deleted and created again; the new one is read from its start. Restore any unread records \
-         of the old one from their source"
-    )]
+    #[error("stream {stream} was deleted and created again; the new one is read from its start")]
     #[non_exhaustive]
     StreamRecreated {
         /// The stream.

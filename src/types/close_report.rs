@@ -130,7 +130,7 @@ impl fmt::Display for CloseReport {
         write!(f, "stream {stream}, consumer {consumer}: closed")?;
         write!(f, "; {acknowledged} acknowledged, {set_aside} set aside, {left} left")?;
         if self.shortfall == Some(Shortfall::Gap) {
-            f.write_str("; unread records may be lost")?;
+            f.write_str("; records have expired unread")?;
         }
         for (shards, state) in [(&self.open, "unsettled"), (&self.given_back, "given back")] {
             write_first(f, shards, |OpenShard { shard, deliveries, oldest }| {

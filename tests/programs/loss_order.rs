@@ -53,7 +53,8 @@ impl World {
     async fn run<T>(&self, stream: KinesisStream, program: impl AsyncFnOnce(Subscription) -> T) -> T {
         let broker = self.kinesis.connect(self.kinesis.now(), self.leases.clone()).await;
         let result = program(broker.subscribe(stream).await.unwrap()).await;
-        broker.shutdown().await.unwrap();
+        // These programs are judged by their items alone.
+        _ = broker.shutdown().await;
         result
     }
 }

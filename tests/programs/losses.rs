@@ -30,6 +30,7 @@ enum End {
     Done,
     Lost,
     Invalid,
+    Incomplete,
 }
 
 fn end(result: Result<(), KinesisError>) -> End {
@@ -37,6 +38,7 @@ fn end(result: Result<(), KinesisError>) -> End {
         Ok(()) => Done,
         Err(KinesisError::CheckpointLost { .. }) => Lost,
         Err(KinesisError::Invalid { .. }) => End::Invalid,
+        Err(KinesisError::Incomplete { .. }) => End::Incomplete,
         Err(error) => panic!("{error}"),
     }
 }
@@ -45,8 +47,7 @@ fn end(result: Result<(), KinesisError>) -> End {
 async fn run(shard: &Shard, at: u64, program: impl AsyncFnOnce(Subscription) -> Result<(), KinesisError>) -> End {
     let broker = shard.connect(at, shard.leases.clone()).await;
     let result = program(broker.subscribe(job()).await.unwrap()).await;
-    broker.shutdown().await.unwrap();
-    end(result)
+    end(result.and(broker.shutdown().await.map(drop)))
 }
 
 async fn ack_all(records: impl Stream<Item = Result<Delivery, KinesisError>>) -> Result<(), KinesisError> {
@@ -70,8 +71,7 @@ async fn write(broker: ConnectedKinesisBroker, database: &MemoryDatabase, stream
         io::Result::Ok(())
     };
     let result = Box::pin(async { sink.write(broker.subscribe(sink.resume(stream)).await?, insert).await }).await;
-    broker.shutdown().await.unwrap();
-    (end(result), written.into_inner())
+    (end(result.and(broker.shutdown().await.map(drop))), written.into_inner())
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +93,7 @@ async fn a_checkpoint_that_leads_nowhere_delays_only_one_run() {
             run(&shard, at, async |records| ack_all(records.tolerant_with(|_| ())).await).await;
             slow_runs += usize::from(shard.now() > at);
         }
-        assert_eq!((slow_runs, run(&shard, 8 * DAY, ack_all).await), (1, Done), "{on_expired:?}");
+        assert_eq!((slow_runs, run(&shard, HOUR + 4 * DAY, ack_all).await), (1, Done), "{on_expired:?}");
     }
 }
 
@@ -115,10 +115,10 @@ async fn a_retry_does_not_get_what_a_job_has_acknowledged_before_its_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_holds_its_records_or_ends_early_does_not_end_with_its_loss() {
+async fn a_job_that_holds_its_records_or_ends_early_gets_its_loss_from_shutdown() {
     let holds = async |records: Subscription| commit_all(records.try_collect::<Vec<_>>().await?).await.map(drop);
-    assert_eq!(run(&late().await, 0, holds).await, Done);
-    assert_eq!(run(&late().await, 0, async |records| ack_all(records.take(1_000)).await).await, Done);
+    assert_eq!(run(&late().await, 0, holds).await, Lost);
+    assert_eq!(run(&late().await, 0, async |records| ack_all(records.take(1_000)).await).await, Lost);
 }
 
 #[tokio::test(start_paused = true)]

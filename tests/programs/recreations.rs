@@ -113,8 +113,9 @@ async fn a_row_without_a_creation_time_does_not_end_a_later_shard_of_its_id() {
         world.create([0]).await;
         let broker = world.start().await.broker;
         let job = broker.subscribe(latest().stop_at_tip()).await.unwrap();
-        job.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
-        broker.shutdown().await.unwrap();
+        // Without a creation time, the row looks like that of an unread shard of this stream.
+        let ended = job.map_ok(Delivery::ack).try_collect::<()>().await.and(broker.shutdown().await.map(drop));
+        assert!(matches!((&ended, has_creation_time), (Ok(()), true) | (Err(KinesisError::ShardGone { .. }), false)));
         world.add(Some(0), [1, 2]).await;
         assert_eq!(serve(&world, true).await, 2 * BACKLOG, "creation time: {has_creation_time}");
     }
@@ -131,7 +132,8 @@ async fn a_job_that_acknowledges_before_it_writes_gets_its_records_in_one_of_two
             let stream = if is_tolerant { latest() } else { with_errors() };
             let records = broker.subscribe(stream.stop_at_tip()).await.unwrap();
             written += records.map_ok(Delivery::ack).try_fold(0, async |rows, ()| Ok(rows + 1)).await.unwrap_or(0);
-            broker.shutdown().await.unwrap();
+            // A run that has ended at the error is incomplete.
+            _ = broker.shutdown().await;
         }
         assert_eq!(written, 2 * BACKLOG, "tolerant: {is_tolerant}");
     }

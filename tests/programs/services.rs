@@ -64,8 +64,9 @@ impl World {
             InKeyOrder => records.handle(32, write_one).in_key_order().boxed_local(),
             Chunks | Sets => records.try_chunks_timeout(50, seconds(1)).try_for_each(write_chunk).boxed_local(),
         };
-        run.await.unwrap();
-        broker.shutdown().await.unwrap();
+        // The only record of a job may be a bad leftover.
+        let result = run.await.and(broker.shutdown().await.map(drop));
+        assert!(matches!(result, Ok(()) | Err(KinesisError::NothingSucceeded { .. })), "{result:?}");
     }
 
     /// Asserts that at most so many records are still missing, and so many were stored again.

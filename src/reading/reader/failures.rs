@@ -311,6 +311,10 @@ impl ShardReader {
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
+                // A daily job that runs on time gets here on every run, so only the log and the statistics show this.
+                if has_no_history && context.settings.stop_at.is_some() {
+                    self.checkpoint_loss = CheckpointLoss::Reported;
+                }
                 return false;
             }
         }

@@ -112,7 +112,7 @@ struct EventQueue {
     redeliveries: ShardQueue<(Instant, u64), Redelivery>,
     last_sequence: u64,
     fatal: Option<KinesisError>,
-    /// The first error of the class `Loss`. It stays here after the stream has taken it, for the outcome of a job.
+    /// The first error about expired records. It stays here after the stream has taken it, for the outcome of a job.
     first_loss: Option<KinesisError>,
     /// Whether reading has finished, so that the stream ends once it has delivered everything.
     finishing: bool,
@@ -165,7 +165,7 @@ impl SubscriptionEvents {
     pub(crate) fn push_error(&self, shard: Option<ShardId>, error: KinesisError) {
         self.update(|queue| {
             let priority = ErrorPriority::for_error(&error);
-            if error.class() == ErrorClass::Loss {
+            if matches!(priority, ErrorPriority::CheckpointLost | ErrorPriority::ShardGone) {
                 queue.first_loss.get_or_insert_with(|| error.clone());
             }
             match queue.errors.entry((shard, priority)) {
@@ -372,8 +372,7 @@ mod tests {
         assert_eq!(
             taken,
             [
-                "stream s was deleted and created again; the new one is read from its start. Restore any unread \
-                 records of the old one from their source",
+                "stream s was deleted and created again; the new one is read from its start",
                 "120 s: stream s: the lease store failed while reading",
                 "130 s: stream s: the shards could not be listed; the library retries",
                 "not connected: the broker has not been connected yet, or was shut down",

@@ -165,8 +165,7 @@ async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent
             let instance = shard.harness.instance("me");
             let subscription = instance.subscribe_in_memory(stream.clone(), &MemoryLeaseStore::new()).await;
             let stats = subscription.stats_handle();
-            let written = table.write(items(subscription), |_| Ok(())).await;
-            assert_eq!(matches!(written, Err(KinesisError::CheckpointLost { .. })), alarms > 0, "{written:?}");
+            table.write(items(subscription), |_| Ok(())).await.unwrap();
             assert_eq!(stats.snapshot().errors.loss, alarms, "{records}");
             shard.pass(records, minutes);
         }

@@ -318,11 +318,17 @@ impl LeaseStore for ObservedTable {
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         self.show(self.0.withdraw_ask(key, seen), |oracle, ()| {
-            oracle.rows.get_mut(key.shard.as_str()).unwrap().wanted_by = None;
+            // A move may have left the shard to the asker just before.
+            let tick = oracle.tick();
+            let row = oracle.rows.get_mut(key.shard.as_str()).unwrap();
+            row.held_until.extend(row.wanted_by.take().map(|asker| (asker, tick)));
         })
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.0.delete(key, seen)
+        self.show(self.0.delete(key, seen), |oracle, ()| {
+            let age = oracle.rows.get(key.shard.as_str()).and_then(|row| Some(row.written_at?.elapsed()));
+            oracle.log.push(format!("{} is deleted, {age:?} after its last write", key.shard));
+        })
     }
 }
