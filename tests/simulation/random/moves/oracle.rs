@@ -327,8 +327,9 @@ impl LeaseStore for ObservedTable {
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
         self.show(self.0.delete(key, seen), |oracle, ()| {
-            let age = oracle.rows.get(key.shard.as_str()).and_then(|row| Some(row.written_at?.elapsed()));
-            oracle.log.push(format!("{} is deleted, {age:?} after its last write", key.shard));
+            // An instance that finds the stream recreated also deletes the rows that it holds itself.
+            oracle.log.push(format!("{} is deleted", key.shard));
+            oracle.changes_hands(key.shard.as_str(), None);
         })
     }
 }
