@@ -220,7 +220,7 @@ impl PostgresSink {
     /// - [`KinesisError::Lasting`] if the schema, statements or permissions become wrong later and stay wrong for the
     ///   [`patience`](KinesisStream::patience), or if any of these lasts that long: a refused login, a missing
     ///   partition, a read-only server, a full disk, or a single record that times out.
-    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
     ///
     /// # Cancel safety
     ///

@@ -148,8 +148,8 @@ impl Site {
         let sink = DatabaseSink::new(self.database(change));
         let records = broker.subscribe(sink.resume(stream)).await.unwrap();
         let written = timeout(Duration::from_mins(1), sink.write(records, insert)).await;
-        broker.shutdown().await.unwrap();
-        written.expect("the write ends")
+        let closed = broker.shutdown().await;
+        written.expect("the write ends").and(closed.map(drop))
     }
 
     /// The message with which the suite fails.

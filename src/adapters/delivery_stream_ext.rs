@@ -94,7 +94,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///   [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors). Without
     ///   [dead letters](crate::KinesisStream::dead_letter), a record that is rejected or exhausts its attempts causes
     ///   such an error. That record is delivered again after a restart.
-    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
     /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///
     /// # Cancel safety

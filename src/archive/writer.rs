@@ -103,7 +103,7 @@ impl Archive {
     ///   items come from two streams. Give each stream its own archive.
     /// - [`KinesisError::Invalid`] if two folders in `files` have the same name, or if the files could be too large for
     ///   S3.
-    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
     ///
     /// # Cancel safety
     ///

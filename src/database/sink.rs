@@ -149,7 +149,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
     ///   its transaction, or if an item's subscription was not created with [`resume`](Self::resume).
     /// - [`KinesisError::Lasting`] if the setup becomes wrong later or a single record times out, and the failure
     ///   persists for the [`patience`](KinesisStream::patience).
-    /// - [`KinesisError::Incomplete`] if a bounded read has ended or was closed with work left.
+    /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
     ///
     /// # Cancel safety
     ///

@@ -370,7 +370,7 @@ impl KinesisStream {
         self
     }
 
-    /// Ends the subscription once a shard has set aside this many records in a run, and leaves the remaining records
+    /// Ends the subscription once its shards together have set aside this many records in runs, and leaves the rest
     /// unsettled. The limit must be at least 20. Off by default: the consumer continues, and the run is only reported
     /// in its log and health.
     ///

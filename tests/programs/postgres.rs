@@ -36,7 +36,7 @@ async fn play(table: &str, column: &str, migration: &str) -> Vec<(bool, i64)> {
         let stream = job().dead_letter_with(|_| future::ok::<_, std::io::Error>(()));
         let records = broker.subscribe(sink.resume(stream)).await.unwrap();
         let end = timeout(seconds(60), Box::pin(sink.write(records, &insert))).await;
-        broker.shutdown().await.unwrap();
+        assert_eq!(broker.shutdown().await.is_ok(), matches!(end, Ok(Ok(()))), "{end:?}");
         let rows = client.query_one(&format!("SELECT count(*) FROM {table}"), &[]).await.unwrap();
         (matches!(end, Ok(Ok(()))), rows.get(0))
     };
