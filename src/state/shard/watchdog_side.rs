@@ -38,6 +38,10 @@ impl Shard {
     /// Records a failed attempt for the watchdog, and logs the first failure of each cause. Has no effect if the record
     /// is not open. `is_reject` only selects the log message.
     pub(crate) fn on_attempt_failed(&self, record_id: RecordId, failure: &AttemptFailure<'_>, is_reject: bool) {
+        // A close drops deliveries that no call has seen, such as those in a channel. They must not fail a job.
+        if matches!(failure.reason, NackReason::Dropped) && !self.context.lifecycle.is_running() {
+            return;
+        }
         let is_in_outage = self.context.breaker.is_open();
         let number = self.with_lock(|inner| {
             let epoch = inner.term.as_ref().filter(|_| inner.tracker.is_open(record_id))?.held.epoch;

@@ -16,7 +16,10 @@ use self::{
     endings::{Ending, FAILING, Target},
 };
 use super::steps::items;
-use crate::simulation::model::harness::{CapturedLogs, Harness, millis, range, seconds};
+use crate::{
+    KinesisError,
+    simulation::model::harness::{CapturedLogs, Harness, millis, range, seconds},
+};
 
 /// One record for each of these keys.
 const KEYS: &str = "abcdefghijklmnop";
@@ -59,7 +62,14 @@ async fn play((name, _, combine): Combinator, ending: Ending, event: Event) -> R
     let began = Instant::now();
     let input = combine(items(subscription.close_on(sleep(event.close_after()))));
     let ended = timeout(seconds(200), target.write(input)).await;
-    ended.map_err(|_| "the pipeline hangs")?.map_err(|error| error.to_string())?;
+    match ended.map_err(|_| "the pipeline hangs")? {
+        // `take` has left no time to retry the failed record (B6).
+        Err(KinesisError::Incomplete { .. })
+            if event == Event::Failure
+                && matches!(name, "take" | "take, chain")
+                && !target.written().await.contains(FAILING) => {}
+        result => result.map_err(|error| error.to_string())?,
+    }
     let took = began.elapsed();
     closer.close().await;
     let has_warned_of_a_drop = !logs.with("the subscription was dropped").is_empty();

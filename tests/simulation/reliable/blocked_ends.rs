@@ -90,7 +90,10 @@ async fn a_quiet_open_shard_keeps_waiting() {
         if stops_in_an_hour {
             stream = stream.stop_at(KinesisPosition::timestamp(harness.kinesis.millis() + 3_600_000));
         }
-        run(&harness.instance("me"), stream, &sink, QUARTER_HOUR).await.unwrap();
+        match run(&harness.instance("me"), stream, &sink, QUARTER_HOUR).await {
+            Ok(()) => assert!(!stops_in_an_hour),
+            Err(error) => assert!(stops_in_an_hour && error.to_string().contains("it was stopped"), "{error}"),
+        }
         assert_eq!((sink.len(), harness.kinesis.written().len()), (10, 0), "{stops_in_an_hour}");
     }
 }

@@ -7,8 +7,8 @@ use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use crate::{
-    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, Held, KinesisPosition, KinesisStream,
-    Lease, MemoryLeaseStore, Renewal, SinkClaim, StoreError, Subscription,
+    AckSet, Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, Held, KinesisError, KinesisPosition,
+    KinesisStream, Lease, MemoryLeaseStore, Renewal, SinkClaim, StoreError, Subscription,
     simulation::model::{
         harness::{
             CapturedLogs, Harness, error, horizon, millis, name, names, next, range, reliable, seconds, take, within,
@@ -18,6 +18,15 @@ use crate::{
         scripted_table::TableOp,
     },
 };
+
+/// A job that finds only poison leftovers gets past them, but fails because none of its records has succeeded (B6).
+#[track_caller]
+fn assert_outcome(outcome: Result<(), KinesisError>, has_good_records: bool) {
+    match outcome {
+        Ok(()) => assert!(has_good_records),
+        Err(error) => assert!(!has_good_records && matches!(error, KinesisError::NothingSucceeded { .. }), "{error}"),
+    }
+}
 
 fn remembering() -> KinesisStream {
     horizon().remember_acks()
@@ -385,7 +394,7 @@ async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
         };
         let stream = if is_job { guarded().stop_at_tip().patience(seconds(300)) } else { guarded() };
         let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(900)));
-        subscription.handle(4, call).await.expect(trouble);
+        assert_outcome(subscription.handle(4, call).await, letters == 0);
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1), "{trouble}");
         assert_eq!(harness.kinesis.written().len(), letters, "{trouble}");
     }
@@ -478,13 +487,13 @@ async fn poison_leftovers_do_not_stall_an_ordered_sink() {
         let (closer, new) = (new.closer(), new.close_on(sleep(seconds(3_600))));
         if is_by_key {
             let write = async |delivery: &Delivery| if is_poison(delivery) { Err("bad") } else { Ok(()) };
-            new.handle(32, write).in_key_order().await.unwrap();
+            assert_outcome(new.handle(32, write).in_key_order().await, later > 0);
         } else {
             let write = async |batch: Arc<Batch>| {
                 anyhow::ensure!(!batch.iter().any(is_poison), "bad");
                 Ok(BatchFailures::none())
             };
-            new.batches(500).unwrap().process(1, write).in_order().await.unwrap();
+            assert_outcome(new.batches(500).unwrap().process(1, write).in_order().await, later > 0);
         }
         closer.close().await;
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", 299 + later), "{shards:?}, {is_by_key}");

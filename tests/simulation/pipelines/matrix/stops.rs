@@ -87,6 +87,17 @@ impl Case {
         !self.hangs || ends_hung_call
     }
 
+    /// Whether the contract says that the pipeline fails, if it ends (B6).
+    fn has_to_fail(self) -> bool {
+        let reports_hung_call = match self.ending {
+            Ending::Handle | Ending::KeyOrder => true,
+            // An archive makes no calls that could hang.
+            Ending::Archive => false,
+            _ => !matches!(self.route, Route::Channel),
+        };
+        self.stop == Stop::Error || self.stop == Stop::Take && self.hangs && reports_hung_call
+    }
+
     /// Runs the case, and then a second start, which must find all that the first has left.
     #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
     async fn play(self) -> Result<(), &'static str> {
@@ -118,9 +129,7 @@ impl Case {
         if result.is_err() && self.has_to_end() {
             return Err("the pipeline hangs");
         }
-        if result
-            .is_ok_and(|result| result.is_err() != (self.stop == Stop::Error || self.stop == Stop::Take && self.hangs))
-        {
+        if result.is_ok_and(|result| result.is_err() != self.has_to_fail()) {
             return Err("the result is wrong");
         }
 
@@ -152,4 +161,11 @@ async fn each_ending_stops_in_each_way_and_loses_nothing() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn records_that_take_leaves_in_a_channel_do_not_fail_the_job() {
+    let case = Case { ending: Ending::Handle, stop: Stop::Take, route: Route::Channel, hangs: false };
+    Box::pin(case.play()).await.unwrap();
 }
