@@ -339,10 +339,14 @@ async fn pipeline(subscription: Subscription, records: u32, way: Way) -> Result<
         .take(usize::try_from(records)?)
         .map(async |delivery| {
             let delivery = delivery?;
-            let row = timeout(Duration::from_secs(5), async { look(delivery.payload()) }).await?;
-            anyhow::Ok(delivery.map(|_| row))
+            match timeout(Duration::from_secs(5), async { look(delivery.payload()) }).await {
+                Ok(row) => return anyhow::Ok(Some(delivery.map(|_| row))),
+                Err(error) => delivery.nack_because(error),
+            }
+            Ok(None)
         })
         .buffer_unordered(64)
+        .try_filter_map(future::ok)
         .try_chunks_timeout(500, Duration::from_millis(50));
     let read = AtomicU32::new(0);
     let write = |rows: &Batch<u32>| _ = read.fetch_add(rows.payloads().sum(), Relaxed);

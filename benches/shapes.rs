@@ -1,4 +1,5 @@
-//! The cost of a split part and of a decoded record beside a plain delivery, and the memory of a fold at two sizes.
+//! The cost of a split part and of a decoded record beside a plain delivery, the cost of chunks that exceed what their
+//! sink takes, and the memory of a fold at two sizes.
 //!
 //! ```sh
 //! cargo bench --workspace --bench shapes
@@ -6,7 +7,7 @@
 //!
 //! Everything runs in one thread that never waits, so its time is its CPU time. The allocator counts in all rows.
 
-use std::{convert::Infallible, env, hint::black_box, pin::pin, time::Duration};
+use std::{convert::Infallible, env, hint::black_box, pin::pin, sync::Arc, time::Duration};
 
 use kinesis_stream::prelude::*;
 use kinesis_stream_support::canned::Canned;
@@ -45,6 +46,16 @@ fn time<T, S: Stream<Item = Result<Delivery<T>, KinesisError>>>(
     start.elapsed().as_secs_f64()
 }
 
+/// The seconds that it takes to write this many records to a sink that fails each call with more than 50.
+fn time_chunks(records: usize, chunk_size: usize) -> f64 {
+    let setup = setup();
+    let rows = setup.subscribe(unpaced().max_in_flight(300_000)).take(records);
+    let write = async |rows: Arc<Batch>| if rows.len() > 50 { Err("too many rows") } else { Ok(()) };
+    let start = Instant::now();
+    setup.run(rows.try_chunks_timeout(chunk_size, Duration::from_hours(1)).process_chunks(write)).expect("no error");
+    start.elapsed().as_secs_f64()
+}
+
 /// By how many bytes the heap grows at most while a fold takes this many records, of which it skips every third.
 fn fold(records: usize) -> usize {
     let (setup, mut read) = (setup(), 0);
@@ -75,6 +86,9 @@ fn main() {
     let mut ratios = [(); ROUNDS].map(|()| time(items, decode) / time(items, |records| records));
     ratios.sort_by(f64::total_cmp);
     println!("decode_each: {:.2} of the CPU of a plain delivery", ratios[ROUNDS / 2]);
+    let mut ratios = [(); ROUNDS].map(|()| time_chunks(records, 100_000) / time_chunks(records, 1_000));
+    ratios.sort_by(f64::total_cmp);
+    println!("chunks of 100,000, for a sink that takes 50: {:.2} of the CPU of chunks of 1,000", ratios[ROUNDS / 2]);
     for records in [records, 10 * records] {
         println!("a fold of {records} records: at most {} KiB of heap, pages included", fold(records) >> 10);
     }

@@ -13,6 +13,8 @@
 //! Without AWS, use the variables that `kinesis-stream serve orders` prints, and run
 //! `echo '{"id": 1, "customer": 3}' | kinesis-stream put`.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use kinesis_stream::tokio_postgres::{Transaction, types::Type};
 use kinesis_stream::{PostgresLeaseStore, PostgresSink, payload, prelude::*};
@@ -43,7 +45,8 @@ async fn main() -> anyhow::Result<()> {
     let broker = broker.close_on_signals().connect().await?;
     let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
     let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
-    let written = sink.write(orders.decode_each(payload::json).map_retrying(64, look_up), insert).await;
+    let rows = orders.decode_each(payload::json).map_retrying(64, look_up).timeout(Duration::from_secs(5));
+    let written = sink.write(rows, insert).await;
     broker.shutdown().await?;
     Ok(written?)
 }

@@ -135,7 +135,7 @@ impl<T: Send + Sync + 'static> GlueSchemas<T> {
     ///
     /// Keep the step's `timeout` above 3 s, or a hung lookup uses up attempts. If more than 1,000 ids can be missing at
     /// once, add the wait for a turn. If the 3 s elapse and an earlier lookup of the id has failed, callers get that
-    /// earlier failure. `map_retrying` uses five attempts in about 3 s, so records with an unknown id are soon set
+    /// earlier failure. `map_retrying` uses five attempts in about 15 s, so records with an unknown id are soon set
     /// aside.
     ///
     /// # Cancel safety

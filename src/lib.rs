@@ -39,7 +39,7 @@
 //!
 //! Chain the usual stream combinators, and end with [`process_chunks`](TryChunksTimeout::process_chunks), which keeps
 //! the upstream lookups running during a write. It acknowledges each chunk that is written, and halves a failed chunk
-//! to find the bad row. In this example, a failed lookup ends the pipeline:
+//! to find the bad row. A record whose lookup fails is nacked, and so comes again:
 //!
 //! ```no_run
 //! use std::io::Write;
@@ -52,15 +52,18 @@
 //! async fn main() -> anyhow::Result<()> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("archive").close_on_signals().connect().await?;
-//!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside rows that keep failing.
-//!     let quakes = broker.subscribe(quakes).await?;
-//!     let consumed = quakes
+//!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep
+//!     failing. let quakes = broker.subscribe(quakes).await?; let consumed = quakes
 //!         .map(async |quake| {
 //!             let quake = quake?;
-//!             let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
-//!             anyhow::Ok(quake.map(|_| row))
+//!             match timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out").flatten() {
+//!                 Ok(row) => return anyhow::Ok(Some(quake.map(|_| row))),
+//!                 Err(error) => quake.nack_because(error), // Delivers the record again, after a pause.
+//!             }
+//!             Ok(None)
 //!         })
 //!         .buffer_unordered(64)
+//!         .try_filter_map(future::ok) // Leaves out the failed lookups.
 //!         .try_chunks_timeout(500, Duration::from_millis(50))
 //!         .process_chunks(async |rows| write(&rows).await)
 //!         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.

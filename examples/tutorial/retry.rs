@@ -26,6 +26,6 @@ async fn main() -> anyhow::Result<()> {
     let broker = KinesisBroker::new().consumer("shipping").close_on_signals().connect().await?;
     let orders = KinesisStream::reliable("orders");
     let orders = broker.subscribe(orders).await?;
-    orders.decode_each(payload::json).handle(32, ship).await?;
+    orders.decode_each(payload::json).handle(32, ship).timeout(Duration::from_secs(10)).await?;
     Ok(())
 }

@@ -254,7 +254,7 @@ impl<S, T, E> Batches<S, T, E> {
     /// `batches_by_shard`, each shard has its own batches. Keys are compared by the data that they feed to a hasher.
     ///
     /// At most `max_groups` batches are open at a time; 0 counts as 1. An additional key causes the oldest open batch
-    /// to be yielded early, and a warning is logged once. With [`in_order`](crate::Process::in_order) under
+    /// to be yielded early, and a warning is logged once. In [`process`](Self::process) under
     /// [`resume_from`](crate::KinesisStream::resume_from), a batch ends at each change of key instead.
     ///
     /// The circuit breaker covers the whole subscription, so reporting a batch as `unavailable` delays all other keys.
@@ -296,10 +296,17 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// Marks the stream as feeding an ordered sink, which processes a shard's batches one after another and finishes
+    /// Marks the stream as feeding a sink that processes a shard's resequenced batches one after another, and finishes
     /// the retries of each batch before it takes the next.
     pub(super) fn mark_feeds_sink(&mut self) {
         self.state.resequencer.feeds_sink = true;
+    }
+
+    /// Makes the stream also resequence the records that `map_retrying` has reordered.
+    pub(super) fn resequence_shuffled(&mut self) {
+        if self.state.resequencer.scope == ResequenceScope::ResumeFromOnly {
+            self.state.resequencer.scope = ResequenceScope::ResumeFromOrShuffled;
+        }
     }
 
     /// Makes the stream resequence all records. By default it resequences only under `resume_from`.

@@ -161,6 +161,7 @@ type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId,
 struct CallStarter<T, F, Fut> {
     f: F,
     call: CallFn<T, F, Fut>,
+    timeout: Option<Duration>,
     timeouts: CallTimeoutPool,
     /// Spawns each call as a task. `None` unless `parallel()` was called.
     spawner: Option<CallSpawner<Fut>>,
@@ -168,16 +169,11 @@ struct CallStarter<T, F, Fut> {
 }
 
 impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
-    /// Creates a call for `delivery` with a clone of the user's function, and with `limit` as its timeout. The call is
-    /// spawned as a task if the step is parallel, and is otherwise polled inline.
+    /// Creates a call for `delivery` with a clone of the user's function. The call is spawned as a task if the step is
+    /// parallel, and is otherwise polled inline.
     #[inline]
-    fn start(
-        &mut self,
-        delivery: Delivery<T>,
-        retry_state: Option<Box<StepRetryState>>,
-        limit: Option<Duration>,
-    ) -> RunningCall<Fut> {
-        let mut timeout = self.timeouts.take(limit);
+    fn start(&mut self, delivery: Delivery<T>, retry_state: Option<Box<StepRetryState>>) -> RunningCall<Fut> {
+        let mut timeout = self.timeouts.take(self.timeout);
         let Some(spawner) = &mut self.spawner else {
             return RunningCall::Inline((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout));
         };
@@ -220,11 +216,20 @@ where
         starter: CallStarter {
             f,
             call,
+            timeout: None,
             timeouts: CallTimeoutPool::default(),
             spawner: None,
             step_id: StepId::unique(),
         },
         last_failure_was_timeout: false,
+    }
+}
+
+impl<T, F, Fut> RetryingCalls<T, F, Fut> {
+    /// Applies the timeout that the user has chosen.
+    fn set_timeout(&mut self, timeout: Duration) {
+        self.starter.timeout = Some(timeout);
+        self.executor.set_timeout(timeout);
     }
 }
 
@@ -246,8 +251,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
             if self.pending_retries() > 0 {
                 self.restart_due();
             }
-            let limit = self.executor.input.drain_policy.call_timeout;
-            let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
+            let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state);
             match self.executor.poll_finished(|_, cx| poll_source(cx), &mut call, cx)? {
                 Poll::Ready(Some((Called { mut attempt, result }, queue))) => {
                     if let Some(timeout) = attempt.timeout.take() {
@@ -269,6 +273,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                                 self.executor.release_queue(queue);
                                 continue;
                             }
+                            delivery.set_shuffled(queue.is_none() && self.executor.keys.may_reorder(&delivery));
                             let finished = finish(delivery, value);
                             self.executor.release_queue(queue);
                             return Poll::Ready(Some(Ok(finished)));
@@ -382,8 +387,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
     /// breaker does not admit its retry.
     fn restart_due(&mut self) {
         let now = Instant::now();
-        let limit = self.executor.input.drain_policy.call_timeout;
-        let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state, limit);
+        let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state);
         self.refused.restart_due(&mut self.executor, &mut call);
         while let Some(due) = self.retries.pop_due(self.executor.has_slot(), now) {
             match due {

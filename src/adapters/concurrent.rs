@@ -36,7 +36,7 @@ use self::{
     key_order::{KeyOrder, QueueBy, SplitPartsState},
     probed_keys::ProbedKeys,
     slot_queue::ItemKind,
-    slots::{ShardIndex, Slots, SourceDemand},
+    slots::{ShardIndex, Slots, SourceDemand, TimeoutKind},
     waiting::{BusyQueue, KeyWaiter, SlotWaiter, StartKind},
 };
 use super::order::resequencer::Resequencer;
@@ -137,10 +137,25 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Sets how long a future may take. The caller has to enforce the timeout.
+    /// Records the user's limit on how long a future may take. The caller has to enforce the timeout.
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.input.drain_policy.call_timeout = Some(timeout);
-        self.slots.has_timeout = true;
+        self.slots.timeout = TimeoutKind::Chosen;
+    }
+
+    /// Records that the caller enforces a timeout of its own choice. That says nothing about how long a future should
+    /// take, so it neither prolongs a drain nor keeps the watchdog from reporting a hang.
+    pub(super) fn set_default_timeout(&mut self) {
+        self.input.drain_policy.call_timeout = Some(Duration::ZERO);
+        self.slots.timeout = TimeoutKind::Default;
+    }
+
+    /// Makes the step keep the order of each partition key if a later step has asked for that.
+    #[inline]
+    pub(super) fn follow_requested_order(&mut self) {
+        if let Some(max_waiting) = poll_scope::requested_key_order() {
+            (self.keys.queue_by, self.keys.max_waiting) = (QueueBy::PartitionKey, max_waiting.get());
+        }
     }
 
     /// Nacks the deliveries whose futures have not started, when the step is cancelled or dropped. Call this before the
@@ -388,8 +403,11 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             return Ok(false);
         }
         let is_full = demand == SourceDemand::InFlightOnly;
+        let key_order = self.keys.request_upstream_order();
         let resequencer = matches!(self.keys.queue_by, QueueBy::Shard).then_some(&mut self.keys.resequencer);
-        match self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx)) {
+        let polled = self.input.poll(is_full, cx, |cx| poll_source(resequencer, cx));
+        _ = key_order.map(drop);
+        match polled {
             Poll::Ready(Some(Ok(delivery))) => {
                 self.input.on_item(delivery.handle());
                 // `has_capacity` applies only to the previous delivery's shard, and a delivery with a key may still
@@ -693,6 +711,9 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// `is_full` means that the delivery arrived although the step had requested its source to hold back.
     #[inline(never)]
     fn accept(&mut self, delivery: Delivery<T>, is_full: bool, f: &mut impl MakeFuture<T, Fut>) {
+        if self.keys.refuses_shuffled(&delivery) {
+            return delivery.nack_unseen();
+        }
         if !delivery.is_redelivery() {
             self.slots.record_arrival(delivery.handle(), is_full);
         }

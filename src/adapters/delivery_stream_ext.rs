@@ -136,8 +136,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// }
     /// ```
     ///
-    /// A call fails if `f` returns an error, or exceeds the [`timeout`](MapRetrying::timeout) of 5 s. Only the failed
-    /// item is retried, so `f` is not called again for the other [parts](Delivery::split) of its record.
+    /// A call fails if `f` returns an error, or exceeds its [`timeout`](MapRetrying::timeout). Only the failed item is
+    /// retried, so `f` is not called again for the other [parts](Delivery::split) of its record.
     ///
     /// - The first backoff is 20 ms. It grows fivefold until it reaches the backoff set by
     ///   [`retry_backoff`](crate::KinesisStream::retry_backoff). The backoff before the last attempt makes up the
@@ -150,6 +150,18 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - Pausing the shard, a close, a hand-over or a lost lease ends the retries, and nacks the record.
     /// - A bounded read waits for the calls and retries.
     /// - The shards share the `n` calls, as in [`handle`](Self::handle).
+    ///
+    /// # Order
+    ///
+    /// If [`in_key_order`](Handle::in_key_order) or [`buffer_by_key`](Self::buffer_by_key) follows, the items of one
+    /// partition key get their calls one at a time and in order, and a failing item delays only its key. To overlap
+    /// the calls of one key instead, put [`resequence`](Self::resequence) after this step, which makes a failing item
+    /// delay its whole shard. [`buffer_by_shard`](Self::buffer_by_shard) and [`in_order`](crate::Process::in_order) do
+    /// that by themselves.
+    ///
+    /// This step knows neither the key of a later [`buffer_by`](Self::buffer_by), nor a step behind a channel. Without
+    /// `resequence`, such a keyed step ends the subscription with [`Invalid`](crate::KinesisError::Invalid) before its
+    /// first call.
     ///
     /// # Cancel safety
     ///
@@ -417,6 +429,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// in which they were split. If an upstream step nacks one part, the other parts are discarded and the record is
     /// redelivered, so no part is yielded twice. If a downstream step nacks a record, the shard waits, and the
     /// redelivery is yielded first. Errors are passed through immediately.
+    ///
+    /// A later [`process`](crate::Batches::process), [`process_chunks`](crate::TryChunksTimeout::process_chunks) or
+    /// [`handle`](Self::handle) with one slot keeps this order when its calls fail.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

@@ -71,6 +71,9 @@ pub(crate) const PANIC_GRACE_PERIOD: Duration = Duration::from_secs(15);
 ///
 /// If the gap is merely a slow lookup, this limit leaves most of the extra capacity for later attempts.
 pub(crate) const MAX_PROBE_RECORDS: usize = 64;
+/// The maximum number of records in a probe of an inferred outage if the pipeline ends in `process_chunks`. That step
+/// tries many records in one call, so it can afford to look far for the end of a run of bad records.
+pub(crate) const MAX_CHUNK_PROBE_RECORDS: usize = 2_048;
 
 /// How long no new record must have been tried, and how long ago the last such probe must have failed, before an
 /// acknowledged record is delivered again as a probe. This is also the least `patience` of a job that waits for one.
@@ -147,6 +150,14 @@ pub(crate) const BATCH_CLONE_TIMEOUT: Duration = Duration::from_millis(10);
 pub(crate) const CLONE_RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// How often to check whether another thread has dropped its clone of a batch, after `BATCH_CLONE_TIMEOUT`.
 pub(crate) const LATE_CLONE_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long the failed rows of `process_chunks` may keep the call before new chunks get it. A search for one bad row
+/// among 500 fits into a turn if a call takes 50 ms.
+pub(crate) const CHUNK_TURN: Duration = Duration::from_secs(1);
+
+/// How long the sink must refuse every call for a chunk before the other shards go on without it. A limit on the rate
+/// lets some call through sooner, even after the longest backoff.
+pub(crate) const LONG_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The number of halving calls since the last success, across all shards, that are not rate limited.
 pub(crate) const HALVING_BURST: u32 = 100;

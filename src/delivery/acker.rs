@@ -52,7 +52,8 @@ impl Acker {
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
         self.delivered.leave_call();
-        let DeliveredRecord { attempts, is_redelivery, delivered_at, history, stage, .. } = *self.delivered;
+        let DeliveredRecord { attempts, is_redelivery, is_shuffled, delivered_at, history, stage, .. } =
+            *self.delivered;
         let rank = self.rank();
         let split = if let Some(split) = self.split_record().cloned() {
             split.update_stages(|outcomes| outcomes.stages.add(stage, parts));
@@ -65,6 +66,7 @@ impl Acker {
             let record = DeliveryUnit::Part(Arc::clone(&split), rank);
             let mut delivered = Box::new(DeliveredRecord::new(split.whole.handle.clone(), record, attempts));
             delivered.is_redelivery = is_redelivery;
+            delivered.is_shuffled = is_shuffled;
             delivered.delivered_at = delivered_at;
             delivered.history = history;
             delivered.stage = stage;

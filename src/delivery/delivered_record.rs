@@ -51,6 +51,10 @@ pub(super) struct DeliveredRecord {
     pub(super) record: DeliveryUnit,
     /// Whether an adapter has taken the delivery out of shard order.
     pub(super) is_regrouped: bool,
+    /// Whether the delivery has left a `map_retrying` that keeps no order, and has reached no resequencer since.
+    pub(super) is_shuffled: bool,
+    /// Whether halving has singled the record out in its last failed call (A8).
+    pub(super) has_failed_alone: bool,
     pub(super) backoff_kind: BackoffKind,
     /// Whether the next nack of this delivery is a failure of the record alone or of its whole batch.
     pub(super) failure_scope: FailureScope,
@@ -128,6 +132,8 @@ impl DeliveredRecord {
     pub(super) fn new(handle: ShardHandle, record: DeliveryUnit, attempts: u32) -> Self {
         Self {
             is_regrouped: false,
+            is_shuffled: false,
+            has_failed_alone: false,
             backoff_kind: BackoffKind::Fixed,
             failure_scope: FailureScope::Record,
             group: None,
@@ -432,6 +438,7 @@ impl DeliveredRecord {
             settlement,
             stage,
             history,
+            has_failed_alone,
             ..
         } = self;
         let settlement = settlement.take().inspect(SettlementNotifier::mark_nacked);
@@ -455,6 +462,7 @@ impl DeliveredRecord {
             record,
             attempts: *attempts,
             history: *history,
+            has_failed_alone: *has_failed_alone,
             is_rejected: nack == Nack::Reject,
             is_mostly_written,
             reason,
@@ -530,6 +538,11 @@ impl SplitRecord {
         };
         let is_passable = settings.position_sink == PositionSink::None || self.whole.probe.is_some();
         outcomes.worst_failure.as_ref().is_some_and(|failure| !goes_on(failure) || !is_passable || outcomes.is_retried)
+    }
+
+    /// Returns whether the record becomes a dead letter, whatever happens to its open parts.
+    pub(super) fn is_given_up(&self) -> bool {
+        lock(&self.outcomes).worst_failure.as_ref().is_some_and(|failure| failure.decided == Disposition::DeadLetter)
     }
 
     /// Records that a part at `stage` was nacked. If the record will be retried, its stage is reset, so that

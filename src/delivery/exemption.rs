@@ -95,6 +95,10 @@ impl DeliveredRecord {
         }
         let (AttemptExemption::Outage(delay) | AttemptExemption::NoEvidence(delay)) = exemption?;
         if exemption == Some(AttemptExemption::NoEvidence(delay)) {
+            // Evidence could no longer save the record, and each of its parts would wait for a probe of its own.
+            if matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()) {
+                return None;
+            }
             shard.context.warn_of_exempt_last_attempt(&shard.id, &self.record.sequence_number, reason);
         }
         match history.filter(|_| has_attempt_limit && self.handle.is_running()) {

@@ -128,7 +128,7 @@ impl Delivery {
 
     /// Creates the redelivery of a nacked record, with its attempt count incremented and its failure history preserved.
     pub(crate) fn from_nacked(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
-        let NackedRecord { record_id, record, attempts, history, settlement, .. } = nacked;
+        let NackedRecord { record_id, record, attempts, history, has_failed_alone, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
             settlement.mark_redelivered();
         }
@@ -136,6 +136,7 @@ impl Delivery {
         let delivered = &mut delivery.acker.delivered;
         delivered.is_redelivery = true;
         delivered.history = history;
+        delivered.has_failed_alone = has_failed_alone;
         delivered.settlement = settlement;
         delivered.refresh_history();
         delivery
@@ -667,6 +668,34 @@ impl<T> Delivery<T> {
 
     pub(crate) fn stage(&self) -> ResequenceStage {
         self.acker.delivered.stage
+    }
+
+    /// Returns `true` if the delivery has passed a resequencer, so that later steps have to keep its shard's order.
+    #[inline]
+    pub(crate) fn is_resequenced(&self) -> bool {
+        self.stage() > ResequenceStage::DELIVERED
+    }
+
+    /// Returns `true` if the delivery has left a `map_retrying` that keeps no order, and no resequencer has restored
+    /// it.
+    #[inline]
+    pub(crate) fn is_shuffled(&self) -> bool {
+        self.acker.delivered.is_shuffled
+    }
+
+    #[inline]
+    pub(crate) fn set_shuffled(&mut self, is_shuffled: bool) {
+        self.acker.delivered.is_shuffled = is_shuffled;
+    }
+
+    /// Returns `true` if halving has singled the record out in its last failed call (A8).
+    #[inline]
+    pub(crate) fn has_failed_alone(&self) -> bool {
+        self.acker.delivered.has_failed_alone
+    }
+
+    pub(crate) fn set_failed_alone(&mut self, has_failed_alone: bool) {
+        self.acker.delivered.has_failed_alone = has_failed_alone;
     }
 
     /// Moves the delivery to a resequencer's stage, or back to an earlier stage. Returns whether its record is complete

@@ -186,7 +186,7 @@ impl ShardHandle {
     /// error is the time of the next probe (B2).
     pub(crate) fn try_admit_retry(&self, now: Instant) -> Result<(), Instant> {
         let breaker = &self.state.context.breaker;
-        match breaker.delivery_filter(now) {
+        match self.state.context.delivery_filter(now) {
             DeliveryFilter { next_probe_at: Some(at), allows_redeliveries: false, .. } => return Err(at),
             DeliveryFilter { next_probe_at: Some(_), .. } => breaker.on_probe_delivered(),
             DeliveryFilter { next_probe_at: None, .. } => {}

@@ -30,6 +30,7 @@ use crate::{
     kinesis::Service,
     lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
     position::stop::StopPoint,
+    state::failures::probes::DeliveryFilter,
     state::{
         context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
         failures::{evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker},
@@ -336,6 +337,12 @@ impl SubscriptionContext {
     /// Records that a call for `work` succeeded, which ends any ongoing failure of that work.
     pub(crate) fn on_work_succeeded(&self, work: SubscriptionWork) {
         lock(&self.failures).on_success(work);
+    }
+
+    /// Returns which records the stream may deliver now: all, unless the circuit breaker is open.
+    #[inline]
+    pub(crate) fn delivery_filter(&self, now: Instant) -> DeliveryFilter {
+        self.breaker.delivery_filter(self.pipeline.max_probe_records(), now)
     }
 
     /// Reports a success to the circuit breaker, which may end an outage (B2). If it does, wakes the stream so that

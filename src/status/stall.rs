@@ -75,8 +75,7 @@ impl fmt::Display for HeldBy {
             Self::UserCode => write!(f, "a handler or a step holds the record. {STEP_ADVICE}"),
             Self::HungCall => f.write_str(
                 "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
-                 with that setting of `handle` or `process_chunks`, or with `tokio::time::timeout` inside of your \
-                 function",
+                 with that setting of the step that calls it, or with `tokio::time::timeout` inside of your function",
             ),
             Self::StepBeforeSink => {
                 write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}")

@@ -231,7 +231,7 @@ impl KinesisStream {
     /// - **A position covers all records before it.** [`batches`](crate::DeliveryStreamExt::batches) and
     ///   [`buffer_by_shard`](crate::DeliveryStreamExt::buffer_by_shard) therefore
     ///   [resequence](crate::DeliveryStreamExt::resequence) their input. Any steps may precede
-    ///   [`in_order`](crate::Process::in_order) and [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose
+    ///   [`process`](crate::Batches::process) and [`fold_by_shard`](crate::DeliveryStreamExt::fold_by_shard), whose
     ///   positions are exact. If your sink gets its positions in another way, put `resequence()` before it, and write
     ///   the records of a shard sequentially.
     /// - **A batch's position also covers the records that the handler rejects.** If no record may be lost, write the

@@ -220,9 +220,9 @@ impl Subscription {
             }
             let filter = match self.solo.is_active().then(|| self.solo.next_step(&self.shards, now)) {
                 None | Some(SoloStep::DeliverAsUsual) if self.poll_prober(now, cx) => continue,
-                None | Some(SoloStep::DeliverAsUsual) => self.context.breaker.delivery_filter(now),
+                None | Some(SoloStep::DeliverAsUsual) => self.context.delivery_filter(now),
                 Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
-                Some(SoloStep::DeliverNewUntil(at)) => self.context.breaker.delivery_filter(now).only_new_until(at),
+                Some(SoloStep::DeliverNewUntil(at)) => self.context.delivery_filter(now).only_new_until(at),
                 Some(SoloStep::Deliver(record)) => match self.deliver_alone(*record, now) {
                     Poll::Pending => continue,
                     item @ Poll::Ready(_) => return item,
@@ -370,9 +370,7 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // Check again: if an event arrived or an outage ended just before the waker was registered, no task was woken.
-        if self.context.events.has_changed()
-            || !self.solo.is_active() && filter != self.context.breaker.delivery_filter(now)
-        {
+        if self.context.events.has_changed() || !self.solo.is_active() && filter != self.context.delivery_filter(now) {
             return Poll::Ready(());
         }
         self.coop = CoopYield::default();

@@ -60,11 +60,18 @@ async fn archive(quakes: Subscription, client: &Client) -> anyhow::Result<()> {
     let consumed = quakes
         .map(async |quake| {
             let quake = quake?;
-            let row =
-                timeout(Duration::from_secs(5), client.look_up(&quake)).await.context("the lookup timed out")??;
-            anyhow::Ok(quake.map(|_| row))
+            match timeout(Duration::from_secs(5), client.look_up(&quake))
+                .await
+                .context("the lookup timed out")
+                .flatten()
+            {
+                Ok(row) => return anyhow::Ok(Some(quake.map(|_| row))),
+                Err(error) => quake.nack_because(error), // Delivers the record again, after a pause.
+            }
+            Ok(None)
         })
         .buffer_unordered(64)
+        .try_filter_map(future::ok) // Leaves out the failed lookups.
         .try_chunks_timeout(500, Duration::from_millis(50))
         .process_chunks(async |rows| client.write(&rows).await)
         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.
@@ -124,11 +131,18 @@ async fn map_retrying_and_the_writes_share_a_pool() {
 
 // A2, B17
 #[tokio::test(start_paused = true)]
-async fn under_ack_on_drop_only_the_first_failed_lookup_acknowledges_its_record() {
+async fn under_ack_on_drop_only_the_first_lookup_that_ends_the_pipeline_acknowledges_its_record() {
     for (connections, slow_writes) in [(100, 0), (10, 0), (10, usize::MAX)] {
         let (quakes, verdicts) = backlog().stream(KinesisStream::reliable("quakes").ack_on_drop()).await;
         let client = Client { fails_from: 1_000, slow_writes, ..Client::new(connections) };
-        let error = timeout(Duration::from_mins(5), archive(quakes, &client)).await.unwrap().unwrap_err();
+        let look_up = async |quake: Result<Delivery, KinesisError>| {
+            let quake = quake?;
+            let row = client.look_up(&quake).await?;
+            anyhow::Ok(quake.map(|_| row))
+        };
+        let chunks = quakes.map(look_up).buffer_unordered(64).try_chunks_timeout(500, Duration::from_millis(50));
+        let written = chunks.process_chunks(async |rows| client.write(&rows).await);
+        let error = timeout(Duration::from_mins(5), written).await.unwrap().unwrap_err();
         assert_eq!(error.to_string(), "no such place");
         let rows = client.rows();
         assert!(rows.len() > 1_000 - 64, "{}", rows.len());

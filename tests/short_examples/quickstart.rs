@@ -114,25 +114,27 @@ async fn the_pipeline_goes_on_while_dynamodb_throttles_for_ten_seconds() {
     assert!(stop(example, Signal::TERM).await.success());
 }
 
-// A2, L9
+// A7, B3
 #[tokio::test]
 #[ignore = "needs `cargo build --workspace --examples`"]
-async fn the_pipeline_ends_at_a_failed_lookup_and_the_next_start_writes_exactly_the_rest() {
+async fn a_record_whose_lookup_always_fails_is_set_aside_while_the_pipeline_goes_on() {
     let case = async |trouble: &str, reason: &str| {
         let program = Quickstart::new(TROUBLED).await;
-        program.put("alice", 0..1_000).await;
-        let example = program.start();
-        program.written(0..1_000).await;
-
         program.begin(trouble);
-        program.put("alice", 1_000..2_000).await;
-        assert_eq!(ended(example).await.code(), Some(1));
-        program.logged(&format!("Error: {reason}")).await;
-
-        program.end(trouble);
+        program.put("alice", 9_999..10_000).await;
         let example = program.start();
-        program.written(1_000..2_000).await;
+        // Each attempt counts only if another record has succeeded since the previous one.
+        let mut good = 0;
+        while program.set_aside().await.is_empty() {
+            assert!(good < 120, "the record is not set aside");
+            program.put("bob", good..good + 1).await;
+            good += 1;
+            sleep(Duration::from_millis(500)).await;
+        }
+        program.written(0..good).await;
+        program.logged(reason).await;
         assert!(stop(example, Signal::TERM).await.success());
+        assert_eq!(program.set_aside().await, BTreeSet::from(["9999".to_owned()]));
     };
     tokio::join!(case("alice-fails", "no such place"), case("alice-hangs", "the lookup timed out"));
 }

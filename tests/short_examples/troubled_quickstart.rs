@@ -14,15 +14,19 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("archive").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside rows that keep failing.
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep failing.
     let quakes = broker.subscribe(quakes.remember_acks()).await?;
     let consumed = quakes
         .map(async |quake| {
             let quake = quake?;
-            let row = timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out")??;
-            anyhow::Ok(quake.map(|_| row))
+            match timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out").flatten() {
+                Ok(row) => return anyhow::Ok(Some(quake.map(|_| row))),
+                Err(error) => quake.nack_because(error), // Delivers the record again, after a pause.
+            }
+            Ok(None)
         })
         .buffer_unordered(64)
+        .try_filter_map(future::ok) // Leaves out the failed lookups.
         .try_chunks_timeout(500, Duration::from_millis(50))
         .process_chunks(async |rows| write(&rows).await)
         .timeout(Duration::from_secs(30)) // Cancels and retries a write that hangs.

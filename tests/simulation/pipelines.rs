@@ -2,6 +2,7 @@
 //!
 //! [`steps`] has the steps and the sinks that the tests combine.
 
+mod agreement;
 mod archive;
 mod backlog;
 mod database;
@@ -18,6 +19,7 @@ mod last_items;
 mod leftovers;
 mod losses;
 mod matrix;
+mod order;
 mod outages;
 mod overtaken;
 mod panics;

@@ -113,7 +113,7 @@ impl<T> Batch<T> {
         }
         let problem = format!(
             "a batch of shard {shard} had no position, and was acknowledged without being written; write its rows \
-             even then, or get exact positions from `process(..).in_order()` with one key for each record"
+             even then, or get exact positions from `process` with one key for each record"
         );
         let error = KinesisError::invalid("sink", problem);
         handle.fail(error.clone());
@@ -159,7 +159,7 @@ impl<T> Batch<T> {
     /// A position skips no record if you write the whole batch. It also covers the records that your handler then
     /// rejects or names in a [`BatchFailures`](crate::BatchFailures), so a restart would skip those records.
     ///
-    /// Under `resume_from`, the position of an [`in_order`](crate::Process::in_order) batch is exact. Otherwise the
+    /// Under `resume_from`, the position of a batch of [`process`](crate::Batches::process) is exact. Otherwise the
     /// position stops before an unsettled record that was nacked or is still in an upstream step. With
     /// [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
     /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled

@@ -126,7 +126,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.executor.set_timeout(timeout);
+            pipeline.calls.set_timeout(timeout);
         }
         self
     }

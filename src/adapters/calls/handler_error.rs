@@ -1,7 +1,7 @@
 //! Classifies the error of a user function, which decides what happens to the record (A8, A14, B9, B13, Z6).
 //!
-//! **The error of `process` and an `anyhow` context offer only `Display`,** so no downcast can reach a [`HandlerError`]
-//! inside them. As a workaround, formatting a `HandlerError` records its class in a thread-local.
+//! **An `anyhow` context offers only `Display`,** so no downcast can reach a [`HandlerError`] that is such a context.
+//! As a workaround, formatting a `HandlerError` records its class in a thread-local.
 
 use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
@@ -16,9 +16,7 @@ type BoxedCause = Box<dyn Error + Send + Sync>;
 /// or overload applies to the whole call, and a rejection halves the batch until the rejected record is isolated.
 ///
 /// A `HandlerError` keeps its meaning when it is the [`source`](Error::source) of another error, or an `anyhow`
-/// context. `process`, however, can only display an error. So return a wrapped `HandlerError` to `process` as an
-/// `anyhow::Error`, which displays its sources, and not as a `Box<dyn Error>`. A custom error type has to display the
-/// `HandlerError`, as `#[error(transparent)]` does.
+/// context.
 ///
 /// ```
 /// use std::io::ErrorKind::ConnectionRefused;
@@ -265,7 +263,7 @@ pub(crate) fn classify_error(error: &(dyn Error + 'static)) -> (FailureClass, Na
 
 /// Classifies an error that implements only `Display`, by formatting it and capturing any [`HandlerError`] that is
 /// formatted along with it. Also returns the error's text as the nack reason.
-pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
+fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
     let mut text = String::new();
     DISPLAY_CAPTURE.set(Some(DisplayCapture::Empty));
     _ = fmt::write(&mut text, format_args!("{error:#}"));

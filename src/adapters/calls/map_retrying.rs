@@ -13,9 +13,9 @@ use pin_project::pin_project;
 use super::{Called, RetryingCalls, call_tasks::CallSpawner};
 use crate::delivery::Delivery;
 
-/// The default call timeout. As long as other calls succeed, five calls that hang in a row then block an exactly-once
-/// sink for less than half a minute.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The default call timeout. It is meant only for calls that hang, because a timeout of a call that is merely slow
+/// would give up a good record.
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The stream returned by [`map_retrying`](crate::DeliveryStreamExt::map_retrying). It is `Unpin` if the source is, and
 /// `Send` if the source, the function and the function's futures are.
@@ -29,12 +29,14 @@ pub struct MapRetrying<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
-    pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
-        Self { calls, source }.timeout(DEFAULT_TIMEOUT)
+    pub(in crate::adapters) fn new(source: S, mut calls: RetryingCalls<T, F, Fut>) -> Self {
+        calls.starter.timeout = Some(DEFAULT_TIMEOUT);
+        calls.executor.set_default_timeout();
+        Self { calls, source }
     }
 
-    /// Sets how long one call may take. The default is 5 s. A call that exceeds the timeout is cancelled, and counts as
-    /// a failed attempt.
+    /// Sets how long one call may take. The default is five minutes. A call that exceeds the timeout is cancelled, and
+    /// counts as a failed attempt.
     ///
     /// The service may be hanging for all records, so timeouts can indicate an
     /// [outage](crate::KinesisStream::max_attempts), like any other failures.
@@ -50,7 +52,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.calls.executor.set_timeout(timeout);
+        self.calls.set_timeout(timeout);
         self
     }
 
@@ -86,6 +88,7 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut this = self.project();
+        this.calls.executor.follow_requested_order();
         this.calls.poll_next(|cx| this.source.as_mut().poll_next(cx), |delivery, value| delivery.map(|_| value), cx)
     }
 

@@ -50,6 +50,10 @@ impl<T, E> ChunkBuffer<T, E> {
         self.open_chunk.timeout
     }
 
+    pub(in crate::adapters) fn chunk_size(&self) -> usize {
+        self.open_chunk.max_items
+    }
+
     pub(in crate::adapters) fn has_failed(&self) -> bool {
         self.failure.is_some()
     }
@@ -115,10 +119,18 @@ impl<T, E> ChunkBuffer<T, E> {
     }
 
     /// Puts items back in front of the waiting items, as separate chunks of at most the chunk size. `process_chunks`
-    /// returns the held rows of resumed shards this way, so that later rows do not overtake them.
+    /// returns the rows that it has held back this way, so that later rows do not overtake them. Items
+    /// that do not fill a chunk join the next full one instead, which the step then splits into calls.
     pub(in crate::adapters) fn push_front(&mut self, mut items: Vec<T>) {
+        let max_items = self.chunk_size();
+        if let Some(next) = self.full_chunks.front_mut().filter(|next| next.len() <= max_items)
+            && (1..max_items).contains(&items.len())
+        {
+            next.splice(..0, items);
+            return;
+        }
         while !items.is_empty() {
-            let last_chunk = items.split_off(items.len().saturating_sub(self.open_chunk.max_items));
+            let last_chunk = items.split_off(items.len().saturating_sub(max_items));
             self.full_chunks.push_front(last_chunk);
         }
     }

@@ -4,7 +4,7 @@
 //! **A split record is redelivered only once all its parts have an outcome.** So the waiting parts of a failed record
 //! are nacked immediately, and each part leaves a placeholder that preserves the order of its key.
 
-use std::{collections::HashMap, hash::BuildHasher, sync::Arc, task::Context};
+use std::{collections::HashMap, hash::BuildHasher, num::NonZeroUsize, sync::Arc, task::Context};
 
 use foldhash::quality::RandomState;
 
@@ -22,8 +22,9 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{BufferedDelivery, CaughtPanic, OutcomeWatch, RecordOutcome, ResequenceStage, TrackedOutcome},
+        step::{BufferedDelivery, CaughtPanic, OutcomeWatch, RecordOutcome, TrackedOutcome, poll_scope},
     },
+    error::KinesisError,
 };
 
 /// The default for `max_waiting`: one page at the default `read_limit`, so that the step finds the other keys of a page
@@ -55,7 +56,7 @@ pub(super) enum SplitPartsState {
 pub(in crate::adapters) struct KeyOrder<T> {
     pub(in crate::adapters) queue_by: QueueBy<T>,
     pub(in crate::adapters) max_waiting: usize,
-    /// Only used with [`QueueBy::Shard`], because a sink can store positions only if the whole shard is in order.
+    /// Only used with [`QueueBy::Shard`], which promises the order of the whole shard.
     pub(super) resequencer: Resequencer<T>,
     pub(super) queues: KeyQueues<KeyWaiter<T>>,
     pub(super) reorder_detector: ReorderDetector,
@@ -80,7 +81,7 @@ impl<T> KeyOrder<T> {
         Self {
             queue_by,
             max_waiting: DEFAULT_MAX_WAITING,
-            resequencer: Resequencer::new(ResequenceScope::ResumeFromOnly),
+            resequencer: Resequencer::new(ResequenceScope::ResumeFromOrShuffled),
             queues: KeyQueues::new(),
             reorder_detector: ReorderDetector::default(),
             split_parts: SplitPartsState::NotSeen,
@@ -97,6 +98,40 @@ impl<T> KeyOrder<T> {
         !matches!(self.queue_by, QueueBy::Nothing)
     }
 
+    /// Tells an upstream `map_retrying` whether to keep the order of each partition key, until the returned guard is
+    /// dropped. A step without keys passes the request of a later step on.
+    #[inline]
+    pub(super) fn request_upstream_order(&self) -> Option<impl Drop + use<T>> {
+        let max_waiting = match self.queue_by {
+            QueueBy::Nothing | QueueBy::ResequencedShard | QueueBy::Shard => return None,
+            QueueBy::PartitionKey => NonZeroUsize::new(self.max_waiting),
+            QueueBy::Key(_) => None,
+        };
+        Some(poll_scope::request_key_order(max_waiting))
+    }
+
+    /// Returns whether a delivery that was in no key queue may have lost an order that a later step needs. A record
+    /// without a partition key has no such order if that step goes by partition key.
+    #[inline]
+    pub(in crate::adapters) fn may_reorder(&self, delivery: &Delivery<T>) -> bool {
+        !matches!(self.queue_by, QueueBy::PartitionKey) || delivery.partition_key_bytes().is_some()
+    }
+
+    /// Ends the subscription, and returns `true`, if `map_retrying` has lost the order of this delivery's key (A16).
+    #[inline]
+    pub(super) fn refuses_shuffled(&self, delivery: &Delivery<T>) -> bool {
+        let is_refused = delivery.is_shuffled() && matches!(self.queue_by, QueueBy::PartitionKey | QueueBy::Key(_));
+        if is_refused {
+            delivery.handle().fail(KinesisError::invalid(
+                "pipeline",
+                "`map_retrying` cannot keep the order that a later step needs, because that step is `buffer_by` or \
+                 lies behind a channel. Call the function of `map_retrying` in that step instead, or put \
+                 `resequence()` after `map_retrying`",
+            ));
+        }
+        is_refused
+    }
+
     /// Returns the ID of the key queue for a new delivery, or `None` if the delivery need not wait for any other. Also
     /// updates `split_parts`. Fails if the user's key function panics.
     #[inline(always)]
@@ -105,7 +140,7 @@ impl<T> KeyOrder<T> {
         let shard_hash = || self.hasher.hash_one((delivery.stream(), delivery.shard()));
         let queue = match &self.queue_by {
             QueueBy::Nothing => None,
-            QueueBy::ResequencedShard => (delivery.stage() > ResequenceStage::DELIVERED).then(shard_hash),
+            QueueBy::ResequencedShard => delivery.is_resequenced().then(shard_hash),
             QueueBy::Key(key) => Some(key.call(delivery)?[0]),
             QueueBy::PartitionKey => delivery.partition_key_bytes().map(|key| self.hasher.hash_one(key)),
             QueueBy::Shard => Some(shard_hash()),

@@ -8,7 +8,7 @@
 
 use tokio::time::{Duration, Instant};
 
-/// How long the prefetched items should last. Equals the default call timeout of `map_retrying`.
+/// How long the prefetched items should last.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The maximum number of prefetched items.

@@ -70,8 +70,16 @@ pub(super) struct Slots<I> {
     shard_counts: Vec<ShardCount>,
     stopped: StoppedShards,
     reserved_slot: ReservedSlotDemand,
-    /// Whether the calls have a timeout. If so, they need not be registered with the watchdog.
-    pub(super) has_timeout: bool,
+    pub(super) timeout: TimeoutKind,
+}
+
+/// Whether the calls of a step have a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TimeoutKind {
+    None,
+    Default,
+    /// The user has said how long a call may take, so the calls need not be registered with the watchdog.
+    Chosen,
 }
 
 impl<I> Slots<I> {
@@ -94,7 +102,7 @@ impl<I> Slots<I> {
             shard_counts: Vec::new(),
             stopped,
             reserved_slot: ReservedSlotDemand::Idle,
-            has_timeout: false,
+            timeout: TimeoutKind::None,
         }
     }
 
@@ -226,8 +234,8 @@ impl<I> Slots<I> {
         }
     }
 
-    /// Takes a slot for a record of the shard at `index`. If the calls have no timeout, the shard's first slot also
-    /// registers them with the watchdog.
+    /// Takes a slot for a record of the shard at `index`. Unless the user has chosen a timeout, the shard's first slot
+    /// also registers them with the watchdog.
     #[inline]
     pub(super) fn acquire(&mut self, index: ShardIndex, record_id: RecordId) {
         let Some(shard) = &mut self.shards[index.0] else { return };
@@ -239,8 +247,8 @@ impl<I> Slots<I> {
         }
         if shard.held == 1 {
             self.holders += 1;
-            if !self.has_timeout {
-                shard.watch = Some(WatchedCalls::new(&shard.shard));
+            if self.timeout != TimeoutKind::Chosen {
+                shard.watch = Some(WatchedCalls::new(&shard.shard, self.timeout == TimeoutKind::Default));
             }
         }
     }

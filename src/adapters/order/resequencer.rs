@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        step::{Buffered, ResequenceStage, StageArrival, next_recheck, wait_after_input_end},
+        step::{Buffered, ResequenceStage, StageArrival, next_recheck, poll_scope, wait_after_input_end},
     },
     util::timer::Timer,
 };
@@ -30,6 +30,8 @@ use crate::{
 pub(crate) enum ResequenceScope {
     /// Only the deliveries of subscriptions whose positions the user stores, with `resume_from`.
     ResumeFromOnly,
+    /// Those, and the deliveries that `map_retrying` has reordered. For a step that promises the order of the shard.
+    ResumeFromOrShuffled,
     All,
 }
 
@@ -59,7 +61,7 @@ enum ResequencerInput {
 
 /// Holds records that arrive early, and releases each record once no earlier record of its shard is missing.
 pub(crate) struct Resequencer<T> {
-    scope: ResequenceScope,
+    pub(crate) scope: ResequenceScope,
     /// Whether the output goes to a sink that stores positions. If so, a record's parts in other branches have to be
     /// settled first.
     pub(crate) feeds_sink: bool,
@@ -129,6 +131,8 @@ impl<T> Resequencer<T> {
         mut source: Pin<&mut impl Stream<Item = Result<Delivery<T>, E>>>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Delivery<T>, E>>> {
+        // This step restores the order, so the upstream steps need not keep it.
+        let _key_order = poll_scope::request_key_order(None);
         loop {
             if let Some(part) = self.parts.records.next() {
                 return Poll::Ready(Some(Ok(part)));
@@ -196,15 +200,16 @@ impl<T> Resequencer<T> {
     /// order or out of scope. Otherwise returns the arrival to pass to [`hold`](Self::hold).
     #[inline]
     fn advance_stage(&self, delivery: &mut Delivery<T>) -> Option<StageArrival> {
-        let is_ordered = match self.scope {
-            ResequenceScope::ResumeFromOnly => matches!(delivery.handle().settings().position_sink, PositionSink::User),
-            ResequenceScope::All => true,
-        };
-        if !is_ordered {
-            return None;
-        }
-        let arrival =
-            delivery.move_to_stage(if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() });
+        let stage =
+            if self.scope == ResequenceScope::All || delivery.handle().settings().position_sink == PositionSink::User {
+                if self.feeds_sink { ResequenceStage::SINK } else { delivery.stage().next() }
+            } else if self.scope == ResequenceScope::ResumeFromOrShuffled && delivery.is_shuffled() {
+                delivery.stage().next()
+            } else {
+                return None;
+            };
+        delivery.set_shuffled(false);
+        let arrival = delivery.move_to_stage(stage);
         let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
         // A probe is older than every record that it could wait for.
         ((arrival != StageArrival::InOrder || has_lane()) && !delivery.is_probe()).then_some(arrival)

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use super::trials::{TrialOutcome, TrialStrategy};
 use crate::{
-    adapters::calls::handler_error::{FailureClass, classify_by_display},
+    adapters::calls::handler_error::{FailureClass, FunctionError, classify_error},
     config::redelivery::NackReason,
     delivery::step::Nack,
 };
@@ -57,6 +57,14 @@ pub(crate) enum HandlerResponse {
     Failed(FailureClass, NackReason),
 }
 
+/// What a handler call has returned. An error is already classified.
+pub(crate) type HandlerResult = Result<HandlerResponse, (FailureClass, NackReason)>;
+
+/// Interprets the result of a user's handler. An error has the meaning that it has in `handle`.
+pub(super) fn interpret<R: Into<BatchFailures>, X: FunctionError<Kind>, Kind>(result: Result<R, X>) -> HandlerResult {
+    result.map(HandlerResponse::from).map_err(|error| classify_error(&*error.into_error()))
+}
+
 impl HandlerResponse {
     /// Returns whether the response lists individual failed items, as opposed to applying to the whole call.
     pub(super) fn has_per_item_failures(&self) -> bool {
@@ -93,8 +101,8 @@ impl BatchItemOutcome {
 pub(super) enum BatchAction {
     /// Settle the records, with one outcome for each item.
     Settle(Vec<BatchItemOutcome>),
-    /// Split the batch at this index, and call the handler with each half. The reason is the error that caused this.
-    Halve(usize, NackReason),
+    /// Call the handler again with fewer of the records. The reason is the error that caused this.
+    Halve(NackReason),
     /// Call the handler again with the same records. The call does not count as an attempt.
     RetryNow,
 }
@@ -228,17 +236,18 @@ impl BatchFailures {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SubBatchInfo {
     pub(super) len: usize,
+    /// Whether a smaller call is possible. A sink that stores positions needs all parts of a record in one call.
+    pub(super) can_halve: bool,
     pub(super) halves_if_unavailable: bool,
     /// Whether some record is given up if the call fails.
     pub(super) has_last_retry: bool,
 }
 
-/// Decides whether to settle, halve or repeat a call, given the handler's result (A8). `can_split_at` returns whether
-/// the second half may start at an index. A failed call that cannot be split is settled as a failure of all its items.
+/// Decides whether to settle, halve or repeat a call, given the handler's result (A8). A failed call that cannot be
+/// halved is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
-    SubBatchInfo { len, halves_if_unavailable, has_last_retry }: SubBatchInfo,
-    result: Result<HandlerResponse, impl Display>,
-    can_split_at: impl Fn(usize) -> bool,
+    SubBatchInfo { len, can_halve, halves_if_unavailable, has_last_retry }: SubBatchInfo,
+    result: HandlerResult,
 ) -> BatchAction {
     let (class, reason) = match result {
         // A last attempt must not fail because of another record.
@@ -248,20 +257,18 @@ pub(super) fn decide_batch_action(
         )) if has_last_retry => (FailureClass::Nack(nack), reason),
         Ok(HandlerResponse::Settle(failures, _)) => return BatchAction::Settle(failures.into_outcomes(len)),
         Ok(HandlerResponse::RetryNow) => return BatchAction::RetryNow,
-        Ok(HandlerResponse::Failed(class, reason)) => (class, reason),
-        Err(error) => classify_by_display(error),
+        Ok(HandlerResponse::Failed(class, reason)) | Err((class, reason)) => (class, reason),
     };
-    let split_index = (1..len).filter(|index| can_split_at(*index)).min_by_key(|index| index.abs_diff(len.div_ceil(2)));
-    match (class, split_index) {
-        (FailureClass::Overloaded(retry_after), _) => {
+    match class {
+        FailureClass::Overloaded(retry_after) => {
             BatchAction::Settle(vec![BatchItemOutcome::Overloaded(reason, retry_after); len])
         }
         // Even `unavailable` can lead to halving: a batch or record that is too large for the sink could otherwise look
         // like an outage forever.
-        (FailureClass::Nack(nack), Some(first_half_len)) if nack != Nack::Unavailable || halves_if_unavailable => {
-            BatchAction::Halve(first_half_len, reason)
+        FailureClass::Nack(nack) if can_halve && (nack != Nack::Unavailable || halves_if_unavailable) => {
+            BatchAction::Halve(reason)
         }
-        (FailureClass::Nack(nack), _) => BatchAction::Settle(vec![BatchItemOutcome::Failed(nack, reason); len]),
+        FailureClass::Nack(nack) => BatchAction::Settle(vec![BatchItemOutcome::Failed(nack, reason); len]),
     }
 }
 
@@ -287,10 +294,6 @@ impl FromIterator<usize> for BatchFailures {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, ops::Range};
-
-    use proptest::prelude::*;
-
     use super::*;
 
     type Answer = Result<BatchFailures, &'static str>;
@@ -323,81 +326,30 @@ mod tests {
             (2, Ok(BatchFailures::all("away")), settled(vec![retry("away"); 2])),
             (2, Ok(vec![0, 2].into()), settled(vec![retry(outside); 2])),
             (1, Err("poison"), settled(vec![retry("poison")])),
-            (2, Err("poison"), BatchAction::Halve(1, NackReason::from_message("poison"))),
-            (5, Err("poison"), BatchAction::Halve(3, NackReason::from_message("poison"))),
+            (2, Err("poison"), BatchAction::Halve(NackReason::from_message("poison"))),
             (0, Err("poison"), settled(Vec::new())),
         ];
         for (len, answer, expected) in table {
-            assert_eq!(
-                decide_batch_action(part(len), answer.clone().map(HandlerResponse::from), |_| true),
-                expected,
-                "{len}, {answer:?}"
-            );
+            assert_eq!(decide_batch_action(part(len), interpret(answer.clone())), expected, "{len}, {answer:?}");
         }
         assert_eq!(
-            decide_batch_action(part(9), Err("poison"), |at| at == 1 || at == 7),
-            BatchAction::Halve(7, NackReason::from_message("poison"))
+            decide_batch_action(SubBatchInfo { can_halve: false, ..part(2) }, interpret(Err::<(), _>("poison"))),
+            settled(vec![retry("poison"); 2])
         );
-        assert_eq!(decide_batch_action(part(2), Err("poison"), |_| false), settled(vec![retry("poison"); 2]));
         assert_eq!(
-            decide_batch_action(part(1), Err(crate::HandlerError::reject("poison")), |_| true),
-            settled(vec![BatchItemOutcome::Failed(Nack::Reject, NackReason::from_message("rejected: poison"))])
+            decide_batch_action(part(1), interpret(Err::<(), _>(crate::HandlerError::reject("poison")))),
+            settled(vec![BatchItemOutcome::Failed(Nack::Reject, NackReason::from_message("poison"))])
         );
         for halves_if_unavailable in [false, true] {
             let then = decide_batch_action(
                 SubBatchInfo { halves_if_unavailable, ..part(2) },
-                Err(crate::HandlerError::unavailable("down")),
-                |_| true,
+                interpret(Err::<(), _>(crate::HandlerError::unavailable("down"))),
             );
             assert_eq!(matches!(then, BatchAction::Halve(..)), halves_if_unavailable);
         }
     }
 
     fn part(len: usize) -> SubBatchInfo {
-        SubBatchInfo { len, ..SubBatchInfo::default() }
-    }
-
-    /// Which ranges of a batch a handler is called with, if it fails whenever one of the poison records is in it, and
-    /// which records then stand alone.
-    fn calls(batch: Range<usize>, poison: &BTreeSet<usize>) -> (Vec<Range<usize>>, BTreeSet<usize>) {
-        let (mut left, mut calls, mut alone) = (vec![batch], Vec::new(), BTreeSet::new());
-        while let Some(range) = left.pop() {
-            calls.push(range.clone());
-            let answer = if poison.range(range.clone()).next().is_some() { Err("poison") } else { Ok(().into()) };
-            match decide_batch_action(part(range.len()), answer, |_| true) {
-                BatchAction::Halve(first, _) => {
-                    left.extend([range.start + first..range.end, range.start..range.start + first]);
-                }
-                BatchAction::Settle(ends) if ends.contains(&BatchItemOutcome::Done) => {}
-                BatchAction::Settle(_) | BatchAction::RetryNow => alone.extend(range),
-            }
-        }
-        (calls, alone)
-    }
-
-    // A8
-    #[test]
-    fn one_poison_record_costs_two_calls_for_each_halving() {
-        let (calls, alone) = calls(0..8, &BTreeSet::from([5]));
-        assert_eq!(calls, [0..8, 0..4, 4..8, 4..6, 4..5, 5..6, 6..8]);
-        assert_eq!(alone, BTreeSet::from([5]));
-    }
-
-    proptest! {
-        // A8
-        #[test]
-        fn exactly_the_poison_records_stand_alone_and_every_record_is_called_in_order(
-            len in 1..200_usize,
-            poison in prop::collection::btree_set(0..200_usize, 0..8),
-        ) {
-            let poison: BTreeSet<usize> = poison.into_iter().filter(|index| *index < len).collect();
-            let (calls, alone) = calls(0..len, &poison);
-            prop_assert_eq!(&alone, &poison);
-            let ended = |call: &&Range<usize>| call.len() == 1 || poison.range((*call).clone()).next().is_none();
-            let handled: Vec<usize> = calls.iter().filter(ended).cloned().flatten().collect();
-            prop_assert_eq!(handled, (0..len).collect::<Vec<_>>());
-            let depth = len.next_power_of_two().ilog2() as usize;
-            prop_assert!(calls.len() <= 1 + 2 * depth * poison.len());
-        }
+        SubBatchInfo { len, can_halve: len > 1, ..SubBatchInfo::default() }
     }
 }

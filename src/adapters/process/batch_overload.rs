@@ -6,7 +6,9 @@ use tokio::time::{Duration, Instant};
 use super::{
     batch_failures::BatchItemOutcome,
     call_size::{CallSize, KnownFit},
+    item_queue::ItemQueue,
     retry_pacer::{RetryPacer, StartedCall},
+    size_limit::SizeLimit,
 };
 use crate::{
     adapters::batches::batch::Batch,
@@ -78,21 +80,43 @@ impl BatchOverload {
         self.last_call = Some(capacity.pacer.on_call_start(self.overload.is_some(), now));
     }
 
-    /// Records how much of a call the sink accepted, both for this batch and in the shared `capacity`. Returns the
-    /// delay before the next call if the sink refused items. The delay is zero before an immediate fallback.
+    /// Returns for how long the sink has refused every call, or `None` if it has not refused the last one.
+    pub(super) fn refused_for(&self, now: Instant) -> Option<Duration> {
+        self.overload.as_ref().map(|overload| now - overload.since())
+    }
+
+    /// Records how much of a call the sink accepted, for this batch and in the shared `capacity` and `limit`. Returns
+    /// the delay before the next call if the sink refused items. The delay is zero before an immediate fallback.
     pub(super) fn on_call_result(
         &mut self,
         acceptance: SinkAcceptance,
         capacity: &mut SinkCapacity,
+        limit: &mut SizeLimit,
         now: Instant,
     ) -> Option<OverloadDelay> {
+        // A pace sets the size itself, and each test of a limit would use up what the sink allows.
+        if capacity.pacer.items_per_turn().is_some() {
+            *limit = SizeLimit::None;
+        }
         match acceptance {
             SinkAcceptance::Unknown => self.overload = None,
-            SinkAcceptance::All { sent } => self.on_accepted(sent, sent, capacity, now),
+            SinkAcceptance::All { sent } => {
+                limit.on_written(sent);
+                if let Some(refused) = self.size.replaced_call().filter(|refused| sent < *refused) {
+                    limit.on_failed(refused);
+                    limit.on_too_large(refused, sent);
+                }
+                self.on_accepted(sent, sent, capacity, now);
+            }
             SinkAcceptance::ItemsRefused { sent, refused, first, reason, retry_after } => {
                 if refused < sent {
+                    limit.on_partly_written(sent - refused);
                     self.on_accepted(sent - refused, sent, capacity, now);
                 } else {
+                    // After a delay, the success of a smaller call would not show that the size was the cause.
+                    if let Some(fits) = limit.fits().filter(|_| retry_after.is_zero()) {
+                        self.size.fall_back_to(fits);
+                    }
                     self.size.on_refused(sent, retry_after, self.overload.is_some(), &mut capacity.known_fit);
                     if let Some(call) = self.last_call {
                         capacity.pacer.on_refused(call, retry_after, now);
@@ -131,16 +155,19 @@ impl BatchOverload {
         }
     }
 
-    /// Removes and expires the `refused` items that exceed `max_age`. Returns whether the batch has to keep waiting for
-    /// its backoff, which is not the case if no item is left, or if the shard is suspended or leaving.
-    pub(super) fn recheck_refused<T>(&mut self, refused: &mut Batch<T>, now: Instant) -> bool {
+    /// Removes and expires the `queued` items that exceed `max_age`, if one of the first `refused` items does. Returns
+    /// whether the batch has to keep waiting for its backoff, which is not the case if no item is left, or if the shard
+    /// is suspended or leaving.
+    pub(super) fn recheck_refused<T>(&mut self, queued: &mut ItemQueue<T>, refused: usize, now: Instant) -> bool {
         // End the backoff, because the time during which a shard is paused must not count towards a stall.
         self.overload.take_if(|overload| overload.is_interrupted());
         let Some(overload) = &self.overload else { return false };
         overload.extend_delay(now);
-        if refused.deliveries.iter().any(|item| item.is_too_old(now)) {
-            *refused = refused.deliveries.drain(..).filter_map(|item| overload.expire_if_too_old(item, now)).collect();
+        if queued.items().iter().take(refused).any(|item| item.is_too_old(now)) {
+            queued.filter(|items| {
+                *items = items.drain(..).filter_map(|item| overload.expire_if_too_old(item, now)).collect();
+            });
         }
-        !refused.is_empty()
+        !queued.is_empty()
     }
 }

@@ -16,7 +16,8 @@
 //! the size that is known to fit. A larger *probe* is sent at growing intervals, in case the limit is on the rate.
 //!
 //! **Each batch searches for its own size.** Shards can differ in the weight of their items and in their limits, so the
-//! successes of one shard must not end the search of another.
+//! successes of one shard must not end the search of another. What a search finds goes into the
+//! [`SizeLimit`](super::size_limit::SizeLimit), for the shard's next batches.
 
 use tokio::time::Duration;
 
@@ -112,6 +113,18 @@ impl CallSize {
     /// Returns whether the next call is a fallback that needs no backoff.
     pub(super) fn is_immediate(self) -> bool {
         matches!(self.fallback, Fallback::Immediate { .. })
+    }
+
+    /// Returns the size of the refused call that the next call replaces, if the next call is its fallback.
+    pub(super) fn replaced_call(self) -> Option<usize> {
+        if let Fallback::Immediate { refused, .. } = self.fallback { Some(refused) } else { None }
+    }
+
+    /// Lets a call of `items` items follow the next refusal of a larger call, unless the batch has a fallback already.
+    pub(super) fn fall_back_to(&mut self, items: usize) {
+        if let Fallback::None = self.fallback {
+            self.fallback = Fallback::IfRefused(items);
+        }
     }
 
     /// Records that the sink has accepted `accepted` of the `sent` items of a call, which must be at least 1.

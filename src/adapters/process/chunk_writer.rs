@@ -1,50 +1,64 @@
-//! Runs the handler calls of `process_chunks`, for one chunk at a time (B17).
+//! Runs the handler calls of `process_chunks`, one at a time (B17).
 //!
-//! [`SubBatches`] halves the chunk, sizes its calls and settles its rows, as it does for a batch of `process`.
+//! [`SubBatches`](super::sub_batches::SubBatches) searches a chunk, sizes its calls and settles its rows, as it does
+//! for a batch of `process`. The writer decides which [`Chunk`] gets the next call.
+//!
+//! **A chunk that needs long is parked,** and then takes [`Turns`] with new chunks. It keeps only the shards that its
+//! failure concerns. If it has to keep their order, the [`ShardGate`] holds their later rows back.
+//!
+//! **A refused chunk keeps the call during its backoff,** which slows the step down to the sink's limit. It is parked
+//! only once the sink has refused it for so long that its rows may be the cause.
 
 use std::{
     collections::VecDeque,
-    fmt::Display,
     mem,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
+use foldhash::HashSet;
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::HandlerResponse,
     batch_overload::SinkCapacity,
+    chunk::{Chunk, ChunkKind, ChunkProgress},
     halving::HalvingThrottle,
-    handler_call::{FinishedCall, HandlerCall},
+    handler_call::{FinishedCall, Handler, HandlerCall},
+    item_queue::ItemQueue,
     part_retries::PartRetries,
-    shard_gate::ShardGate,
-    sub_batches::{SubBatchStep, SubBatches},
+    search::SearchHistory,
+    shard_gate::{Generation, ShardGate},
+    sub_batches::SubBatchStep,
+    turns::Turns,
 };
 use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{CallLimit, RecordKey, StepEvent, StepId, poll_scope},
+        step::{Assignment, CallLimit, MAX_WAITING_ITEMS, SinkId, StepEvent, StepId, poll_scope},
     },
 };
 
-/// The maximum number of rows that are remembered as having timed out alone. The list needs a bound because a row that
-/// exhausts its attempts never returns to be removed.
-const MAX_TIMED_OUT_ROWS: usize = 64;
+/// The number of refused chunks at which no new chunk starts, because the sink then refuses more than a few shards.
+const MAX_REFUSED_CHUNKS: usize = 8;
 
-/// The state of the work on the current chunk.
-enum WriterState<T, Fut> {
+/// What occupies the single call.
+enum WriterState<T, Fut: Future> {
     Idle,
-    Calling(Pin<Box<HandlerCall<T, Fut>>>),
-    /// The chunk is waiting because the sink is overloaded, halving is throttled, or another task still holds the rows
-    /// of the last call.
-    Delayed {
-        sub_batches: Box<SubBatches<T>>,
-        until: Instant,
+    Calling {
+        call: Pin<Box<HandlerCall<T, Fut>>>,
+        progress: ChunkProgress,
+        started_at: Instant,
     },
+    /// No call may start, because the sink is overloaded, or another task still holds the rows of the last call.
+    Delayed(Box<WaitingChunk<T>>),
+}
+
+struct WaitingChunk<T> {
+    chunk: Chunk<T>,
+    until: Instant,
 }
 
 /// The event that a poll of a [`ChunkWriter`] has observed.
@@ -55,51 +69,85 @@ pub(super) enum WriterEvent {
     DelayElapsed,
 }
 
-/// Calls the handler for the current chunk, and keeps the state that carries over to later chunks, such as retries and
-/// the sink's capacity.
-pub(super) struct ChunkWriter<T, F, Fut> {
-    handler: F,
+/// Calls the handler, and holds the chunks and rows that wait for another call.
+pub(super) struct ChunkWriter<T, F, Fut: Future> {
+    pub(super) handler: Handler<F, Fut>,
     id: StepId,
-    pub(super) timeout: Option<Duration>,
+    sink_id: SinkId,
+    chunk_size: usize,
     state: WriterState<T, Fut>,
+    /// The parked chunks, in the order of their next turns.
+    parked: VecDeque<WaitingChunk<T>>,
+    /// The probes, and the rows that have failed alone and are back for their next attempt.
+    lone_rows: ItemQueue<T>,
+    /// The end of the last delay that the halving throttle has imposed on `lone_rows`.
+    lone_rows_wait_until: Option<Instant>,
+    /// Whether `lone_rows` have had a turn more recently than a parked chunk.
+    was_lone_turn: bool,
+    turns: Turns,
+    /// The duration of the last call, if it has failed.
+    last_failure: Option<Duration>,
     capacity: SinkCapacity,
+    history: SearchHistory,
     halving_throttle: HalvingThrottle,
     retries: PartRetries<T>,
     gate: ShardGate<T>,
-    /// The rows that have timed out alone, and get a separate call at their next attempt. Finding such a row again
-    /// would cost a timeout for each halving, during which no shard is written.
-    timed_out_rows: VecDeque<RecordKey>,
 }
 
-impl<T, F, Fut> ChunkWriter<T, F, Fut> {
-    /// Creates an idle writer, which calls the `handler` of `process_chunks` for one chunk at a time.
-    pub(super) fn new(handler: F) -> Self {
+impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
+    /// Creates an idle writer for the chunks of `buffer`.
+    pub(super) fn new<E>(handler: Handler<F, Fut>, buffer: &ChunkBuffer<Delivery<T>, E>) -> Self {
         Self {
             handler,
             id: StepId::unique(),
-            timeout: None,
+            sink_id: SinkId::unique(),
+            chunk_size: buffer.chunk_size(),
             state: WriterState::Idle,
+            parked: VecDeque::new(),
+            lone_rows: ItemQueue::default(),
+            lone_rows_wait_until: None,
+            was_lone_turn: false,
+            turns: Turns::default(),
+            last_failure: None,
             capacity: SinkCapacity::default(),
+            history: SearchHistory::default(),
             halving_throttle: HalvingThrottle::default(),
             retries: PartRetries::new(),
-            gate: ShardGate::new(),
-            timed_out_rows: VecDeque::new(),
+            gate: ShardGate::new(buffer.input.stopped_shards().clone()),
         }
     }
 
-    /// Returns whether the writer has a chunk that is not settled yet.
+    /// Returns whether a call is running, or a delay keeps the next one from starting.
     pub(super) fn is_busy(&self) -> bool {
         !matches!(self.state, WriterState::Idle)
     }
 
-    /// Returns whether any rows are waiting for a shard that is paused, or whose lease is in doubt.
-    pub(super) fn has_suspended_rows(&self) -> bool {
-        self.gate.recheck_at().is_some()
+    /// Returns whether any rows have yet to get their call, apart from rows that wait for a retry or for their shard.
+    pub(super) fn has_work(&self) -> bool {
+        self.is_busy() || !self.lone_rows.is_empty() || self.active_chunks().next().is_some()
+    }
+
+    /// Returns whether any rows wait for their shard, or for a retry that later rows wait for.
+    pub(super) fn has_blocked_rows(&self) -> bool {
+        self.gate.holds_rows() || !self.parked.is_empty()
     }
 
     /// Returns whether any failed parts are waiting for their next attempt.
     pub(super) fn has_retries(&self) -> bool {
         self.retries.due_at().is_some()
+    }
+
+    /// Returns the parked chunks, except those that only wait for a retry.
+    fn active_chunks(&self) -> impl Iterator<Item = &Chunk<T>> {
+        self.parked.iter().map(|parked| &parked.chunk).filter(|chunk| !chunk.sub_batches.awaits_retry())
+    }
+
+    /// Returns whether a new chunk may start. Without a limit, a backlog in which every chunk has a bad row would all
+    /// end up parked. The first chunk does not count, because it alone may exceed the limit.
+    fn has_room(&self) -> bool {
+        let rows: usize = self.active_chunks().skip(1).map(|chunk| chunk.sub_batches.queued().items().len()).sum();
+        let refused = self.active_chunks().filter(|chunk| chunk.progress.kind == ChunkKind::Refused).count();
+        rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS
     }
 
     /// Returns whether the call that the writer is waiting for has a timeout, or `None` if it is waiting for no call.
@@ -108,25 +156,44 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     pub(super) fn pending_call_limit(&self) -> Option<CallLimit> {
         match &self.state {
             WriterState::Idle => None,
-            WriterState::Calling(_) if self.timeout.is_some() => Some(CallLimit::Timeout),
-            WriterState::Calling(_) => Some(CallLimit::None),
-            WriterState::Delayed { sub_batches, .. } => sub_batches.is_held_by_handler().then_some(CallLimit::None),
+            WriterState::Calling { .. } if self.handler.timeout.is_some() => Some(CallLimit::Timeout),
+            WriterState::Calling { .. } => Some(CallLimit::None),
+            WriterState::Delayed(delayed) => delayed.chunk.sub_batches.is_held_by_handler().then_some(CallLimit::None),
         }
     }
 
     /// Returns when the writer next has work to do, apart from polling a running call.
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self, now: Instant) -> Option<Instant> {
         let state_due_at = match &self.state {
-            WriterState::Idle => self.gate.recheck_at(),
-            WriterState::Calling(_) => None,
-            WriterState::Delayed { until, .. } => Some(*until),
+            WriterState::Idle => self.turn_due_at(now).into_iter().chain(self.gate.recheck_at()).min(),
+            WriterState::Calling { .. } => None,
+            WriterState::Delayed(delayed) => Some(delayed.until),
         };
         state_due_at.into_iter().chain(self.retries.due_at()).min()
     }
 
-    /// Moves the rows that are due for another call back into the buffer: failed parts whose backoff has elapsed, and
-    /// the rows of shards that have resumed.
-    pub(super) fn requeue_due_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
+    /// Returns when a parked chunk or the lone rows may next have a turn.
+    fn turn_due_at(&self, now: Instant) -> Option<Instant> {
+        let due_at =
+            self.parked.iter().map(|parked| self.parked_due_at(parked)).chain(self.lone_rows_due_at(now)).min()?;
+        Some(self.turns.after_rest(due_at))
+    }
+
+    fn parked_due_at(&self, parked: &WaitingChunk<T>) -> Instant {
+        let is_refused = parked.chunk.progress.kind == ChunkKind::Refused;
+        if is_refused { self.capacity.pacer.retry_time(parked.until) } else { parked.until }
+    }
+
+    fn lone_rows_due_at(&self, now: Instant) -> Option<Instant> {
+        (!self.lone_rows.is_empty()).then(|| self.lone_rows_wait_until.unwrap_or(now))
+    }
+
+    fn blocked_generations(&self) -> HashSet<Generation> {
+        self.parked.iter().flat_map(|parked| parked.chunk.blocked_generations()).collect()
+    }
+
+    /// Moves the failed parts whose backoff has elapsed back into the buffer.
+    pub(super) fn requeue_due_parts<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
         let mut has_bounded_read = false;
         self.retries.take_due(now, |part| {
             has_bounded_read |= part.handle().settings().stop_at.is_some();
@@ -137,23 +204,33 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
         if has_bounded_read {
             buffer.flush();
         }
-        // Wait until the writer is idle. The current chunk may have later rows of a resumed shard, which the gate has
-        // to hold back first so that they stay in order.
-        if !self.is_busy() {
-            buffer.push_front(self.gate.take_resumed(now));
-        }
     }
 
     /// Nacks the rows of draining shards that would have to wait for a backoff or delay, so that no such wait holds up
-    /// a close or a hand-over.
-    pub(super) fn nack_draining_rows<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>) {
+    /// a close or a hand-over. `is_draining` is false if only the end of the input suggests a close.
+    pub(super) fn skip_waits<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, is_draining: bool, now: Instant) {
+        self.turns.end_rest();
         self.retries.nack_leaving();
-        let WriterState::Delayed { sub_batches, .. } = &mut self.state else { return };
-        sub_batches.filter_queued(|rows| self.gate.nack_leaving(rows));
-        buffer.remove_items(|rows| self.gate.nack_leaving(rows));
+        for parked in self.parked.iter_mut().filter(|parked| parked.until > now) {
+            parked.chunk.nack_leaving(&mut self.gate);
+        }
+        self.parked.retain(|parked| !parked.chunk.sub_batches.is_done());
+        if self.lone_rows_wait_until.is_some_and(|until| until > now) {
+            self.lone_rows.filter(|rows| self.gate.nack_leaving(rows));
+        }
+        let WriterState::Delayed(delayed) = &mut self.state else { return };
+        if delayed.chunk.nack_leaving(&mut self.gate) || is_draining || delayed.chunk.sub_batches.is_done() {
+            for parked in &mut self.parked {
+                parked.chunk.nack_leaving(&mut self.gate);
+            }
+            self.parked.retain(|parked| !parked.chunk.sub_batches.is_done());
+            self.lone_rows.filter(|rows| self.gate.nack_leaving(rows));
+            self.gate.nack_held_leaving();
+            buffer.remove_items(|rows| self.gate.nack_leaving(rows));
+        }
         // End the delay only if no more rows can follow, because the backoff that the sink requested applies to later
         // rows too.
-        if sub_batches.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
+        if delayed.chunk.sub_batches.is_done() && (buffer.input.has_ended || buffer.has_failed()) {
             self.state = WriterState::Idle;
         }
     }
@@ -161,123 +238,209 @@ impl<T, F, Fut> ChunkWriter<T, F, Fut> {
     /// Cancels the running call, and nacks all rows without using an attempt.
     pub(super) fn cancel(&mut self) {
         self.state = WriterState::Idle;
+        self.parked.clear();
+        self.lone_rows = ItemQueue::default();
         self.retries.clear();
-        self.gate = ShardGate::new();
+        self.gate.clear();
+    }
+
+    /// Ends a chunk's turn, and keeps the chunk for another one at `until`.
+    fn park(&mut self, mut chunk: Chunk<T>, until: Instant, now: Instant) -> WriterState<T, Fut> {
+        self.turns.on_turn_ended(chunk.progress.turn_since.take().unwrap_or(now), self.last_failure, now);
+        match chunk.progress.kind {
+            // Lone rows need no search, so they can wait with the others that have arrived meanwhile.
+            ChunkKind::Retries => {
+                let mut arrived = mem::replace(&mut self.lone_rows, mem::take(chunk.sub_batches.queued_mut()));
+                arrived.items_mut().drain(..).for_each(|row| self.add_lone_row(row));
+                self.lone_rows_wait_until = Some(until);
+                return WriterState::Idle;
+            }
+            ChunkKind::New => chunk.progress.kind = ChunkKind::Failed,
+            ChunkKind::Failed | ChunkKind::Refused => {}
+        }
+        chunk.take_bystanders(now).into_iter().for_each(|row| self.gate.hold(row));
+        self.parked.push_back(WaitingChunk { chunk, until });
+        WriterState::Idle
+    }
+
+    /// Returns whether a chunk has to give up the call. A new chunk does so early if its search has narrowed down to a
+    /// shard that has a parked chunk already. Otherwise a run of bad rows would cost a turn for each chunk.
+    fn is_turn_over(&self, chunk: &Chunk<T>, now: Instant) -> bool {
+        let is_parked = |generation| self.parked.iter().any(|parked| parked.chunk.has_generation(generation));
+        chunk.progress.turn_since.is_some_and(|since| {
+            Turns::is_over(since, now)
+                || chunk.progress.kind == ChunkKind::New && chunk.suspected_generation().is_some_and(is_parked)
+        })
+    }
+
+    /// Returns whether a new chunk has fewer rows left than the sink is known to take in a call.
+    fn is_short_remainder(&self, chunk: &Chunk<T>) -> bool {
+        let rows = chunk.sub_batches.queued().items().len();
+        chunk.progress.turn_since.is_none() && self.history.limit.fits().is_some_and(|fits| rows < fits)
+    }
+
+    fn add_lone_row(&mut self, row: Delivery<T>) {
+        // Other rows are waiting for what a probe shows.
+        if row.is_probe() {
+            self.lone_rows.items_mut().push_front(row);
+        } else {
+            self.lone_rows.items_mut().push_back(row);
+        }
     }
 }
 
-impl<T, F, Fut, R, X> ChunkWriter<T, F, Fut>
-where
-    F: FnMut(Arc<Batch<T>>) -> Fut,
-    Fut: Future<Output = Result<R, X>>,
-    R: Into<HandlerResponse>,
-    X: Display,
-{
-    /// Starts working on a chunk. The writer must not be busy.
-    pub(super) fn start(&mut self, mut chunk: Vec<Delivery<T>>, now: Instant) {
-        // A failed call may already have taken a sink position, and its halves need not be in shard order. So mark the
-        // rows as regrouped, which lets a position pass only the rows in the same call (Z4).
-        chunk.iter_mut().for_each(Delivery::mark_regrouped);
-        if let Some(first) = chunk.first() {
-            first.handle().report(StepEvent::BatchStarted);
+impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
+    /// Gives the call to a new chunk of `buffer`, or to rows that have failed. The writer must not be busy. Returns
+    /// `None` if the buffer has no more chunks, and no other rows are due now.
+    pub(super) fn poll_start<E>(
+        &mut self,
+        buffer: &mut ChunkBuffer<Delivery<T>, E>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<()>> {
+        let now = Instant::now();
+        if self.gate.holds_rows() || self.gate.recheck_at().is_some() {
+            buffer.push_front(self.gate.take_free(&self.blocked_generations(), now));
         }
-        let mut singles = self.take_timed_out_rows(&mut chunk);
-        singles.extend(chunk.extract_if(.., |row| row.is_probe()));
-        self.state = self.advance(SubBatches::from_chunk(chunk, singles, self.id), now);
+        let is_turn_due = self.turn_due_at(now).is_some_and(|at| at <= now);
+        let mut polled = Poll::Pending;
+        if (self.turns.prefers_new_chunk() || !is_turn_due) && self.has_room() {
+            polled = buffer.poll_chunk(cx).map(|rows| rows.map(|rows| self.start_new_chunk(rows, now)));
+        }
+        if is_turn_due && polled != Poll::Ready(Some(())) {
+            self.start_turn(now);
+            return Poll::Ready(Some(()));
+        }
+        polled
     }
 
-    /// Removes and returns the rows of `chunk` whose last attempt timed out alone, and stops tracking them. Each of
-    /// these rows gets a separate call, because finding it again by halving would cost a timeout for each halving.
-    fn take_timed_out_rows(&mut self, chunk: &mut Vec<Delivery<T>>) -> Vec<Delivery<T>> {
-        if self.timed_out_rows.is_empty() {
-            return Vec::new();
+    fn start_new_chunk(&mut self, mut rows: Vec<Delivery<T>>, now: Instant) {
+        let (mut is_ordered, mut has_lone_rows) = (false, false);
+        let is_lone = |row: &Delivery<T>| row.is_probe() || row.has_failed_alone() && !row.is_resequenced();
+        for row in &mut rows {
+            // A failed call may already have taken a sink position, and its halves need not be in shard order. So mark
+            // the rows as regrouped, which lets a position pass only the rows in the same call (Z4).
+            row.mark_regrouped();
+            is_ordered |= row.is_resequenced();
+            has_lone_rows |= is_lone(row);
         }
-        let has_timed_out =
-            |row: &mut Delivery<T>| row.is_redelivery() && self.timed_out_rows.contains(&row.handle().key());
-        let rows: Vec<_> = chunk.extract_if(.., has_timed_out).collect();
-        self.timed_out_rows.retain(|key| !rows.iter().any(|row| row.handle().key() == *key));
-        rows
+        if let Some(first) = rows.first() {
+            first.handle().report(StepEvent::BatchStarted);
+        }
+        if has_lone_rows {
+            rows.extract_if(.., |row| is_lone(row)).for_each(|row| self.add_lone_row(row));
+        }
+        if self.has_blocked_rows() {
+            self.gate.admit_new(&mut rows, &self.blocked_generations());
+        }
+        let chunk = Chunk::new(rows.into(), ChunkKind::New, self.id, is_ordered.then_some(self.sink_id));
+        self.last_failure = None;
+        self.state = self.advance(chunk, now);
+    }
+
+    /// Starts the turn of the next parked chunk that is due, or of the lone rows. The two alternate.
+    fn start_turn(&mut self, now: Instant) {
+        let due = self.parked.iter().position(|parked| self.parked_due_at(parked) <= now);
+        let due = due.filter(|_| self.was_lone_turn || self.lone_rows_due_at(now).is_none_or(|at| now < at));
+        self.was_lone_turn = due.is_none();
+        let mut chunk = match due.and_then(|index| self.parked.remove(index)) {
+            Some(parked) => parked.chunk,
+            None => Chunk::new(mem::take(&mut self.lone_rows), ChunkKind::Retries, self.id, None),
+        };
+        chunk.sub_batches.recheck_refused(now);
+        (chunk.progress.turn_since, self.last_failure) = (Some(now), None);
+        self.state = self.advance(chunk, now);
     }
 
     /// Polls the running call or the current delay, and advances the chunk once that is over. This sets no timer for a
     /// delay: the caller must set one for [`due_at`](Self::due_at).
     pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<WriterEvent> {
-        if let WriterState::Calling(call) = &mut self.state {
-            let Poll::Ready(finished) = poll_scope::with_cleared_scope(|| call.as_mut().poll(cx)) else {
-                return Poll::Pending;
-            };
-            self.state = WriterState::Idle;
-            return Poll::Ready(finished.map_or(WriterEvent::CallFailed, |finished| self.finish_call(finished)));
-        }
+        let finished = match &mut self.state {
+            WriterState::Calling { call, .. } => ready!(poll_scope::with_cleared_scope(|| call.as_mut().poll(cx))),
+            WriterState::Delayed(delayed) if delayed.until <= Instant::now() => None,
+            WriterState::Delayed(_) | WriterState::Idle => return Poll::Pending,
+        };
         let now = Instant::now();
-        match mem::replace(&mut self.state, WriterState::Idle) {
-            WriterState::Delayed { mut sub_batches, until } if until <= now => {
-                sub_batches.recheck_refused(now);
-                self.state = self.advance(*sub_batches, now);
-                Poll::Ready(WriterEvent::DelayElapsed)
+        Poll::Ready(match (mem::replace(&mut self.state, WriterState::Idle), finished) {
+            (WriterState::Calling { progress, started_at, .. }, Some(FinishedCall { sub_batches, has_succeeded })) => {
+                self.retries.on_call_result(has_succeeded, now);
+                self.last_failure = (!has_succeeded).then(|| now - started_at);
+                // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would
+                // take ten times as long.
+                if has_succeeded || sub_batches.has_rejected() {
+                    self.halving_throttle = HalvingThrottle::default();
+                }
+                self.state = self.advance(Chunk { sub_batches, progress }, now);
+                if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
             }
-            unchanged => {
-                self.state = unchanged;
-                Poll::Pending
+            (WriterState::Delayed(mut delayed), _) => {
+                delayed.chunk.sub_batches.recheck_refused(now);
+                self.state = self.advance(delayed.chunk, now);
+                WriterEvent::DelayElapsed
             }
-        }
-    }
-
-    /// Records the result of a finished call for the retries, the timed-out rows and the halving throttle, and then
-    /// advances the chunk.
-    fn finish_call(&mut self, FinishedCall { sub_batches, has_succeeded }: FinishedCall<T>) -> WriterEvent {
-        let now = Instant::now();
-        self.retries.on_call_result(has_succeeded, now);
-        self.timed_out_rows.extend(sub_batches.timed_out_alone());
-        if self.timed_out_rows.len() > MAX_TIMED_OUT_ROWS {
-            self.timed_out_rows.pop_front();
-        }
-        // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would slow
-        // down all shards.
-        if has_succeeded || sub_batches.has_rejected() {
-            self.halving_throttle = HalvingThrottle::default();
-        }
-        self.state = self.advance(sub_batches, now);
-        if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
+            _ => WriterEvent::CallFailed,
+        })
     }
 
     /// Settles the chunk's last call, and returns the writer's next state: a call with the next sub-batch, a delay, or
-    /// `Idle` if the chunk is finished.
-    fn advance(&mut self, mut sub_batches: SubBatches<T>, now: Instant) -> WriterState<T, Fut> {
-        let delayed = |sub_batches, until| WriterState::Delayed { sub_batches: Box::new(sub_batches), until };
-        if let Some(delay) = sub_batches.settle_call() {
-            return delayed(sub_batches, now + delay);
+    /// `Idle` if the chunk is finished or parked.
+    fn advance(&mut self, mut chunk: Chunk<T>, now: Instant) -> WriterState<T, Fut> {
+        let delayed = |chunk, until| WriterState::Delayed(Box::new(WaitingChunk { chunk, until }));
+        if let Some(delay) = chunk.sub_batches.settle_call() {
+            return delayed(chunk, now + delay);
         }
-        if let Some((failed, delay)) = sub_batches.take_failed() {
+        if let Some((failed, delay)) = chunk.sub_batches.take_failed() {
             self.retries.add(failed, delay);
         }
-        if let Some(delay) = sub_batches.take_overload_delay(&mut self.capacity, now) {
-            return delayed(sub_batches, self.capacity.pacer.retry_time(delay.until));
-        }
-        sub_batches.filter_next(|rows| {
-            if let Some(probe) = rows.pop_if(|row| row.is_outdated_probe() || row.is_probe_for_position_sink()) {
-                probe.skip();
+        let has_called = chunk.sub_batches.has_result();
+        if let Some(delay) = chunk.sub_batches.record_result(&mut self.capacity, &mut self.history, now) {
+            let until = self.capacity.pacer.retry_time(delay.until);
+            // Keeping the call would also keep the refused chunks that are parked from finding a size that fits.
+            let has_refused = self.parked.iter().any(|parked| parked.chunk.progress.kind == ChunkKind::Refused);
+            let is_parked = has_refused || chunk.progress.kind == ChunkKind::Refused || chunk.is_long_refused(now);
+            if until <= now || !is_parked {
+                return delayed(chunk, until);
             }
-            self.gate.admit(rows);
-        });
-        if sub_batches.is_searching_for_poison()
+            chunk.progress.kind = ChunkKind::Refused;
+            return self.park(chunk, delay.until, now);
+        }
+        chunk.sub_batches.filter_failed(|rows| self.gate.nack_unless(rows, Assignment::allows_delivery));
+        if let Some(delay) = chunk.sub_batches.advance_retry() {
+            return self.park(chunk, now + delay, now);
+        }
+        chunk.remove_barred_rows(&mut self.gate);
+        if chunk.progress.kind == ChunkKind::New {
+            let is_searched = chunk.sub_batches.search().is_active();
+            chunk.progress.turn_since = is_searched.then(|| chunk.progress.turn_since.unwrap_or(now));
+        }
+        // A later row must not overtake a refused row, so a refused chunk keeps its turn.
+        let may_yield = !chunk.sub_batches.is_done() && chunk.sub_batches.refused_for(now).is_none();
+        if may_yield && self.is_turn_over(&chunk, now) {
+            return self.park(chunk, now, now);
+        }
+        // The rows that a limit on the size has left over would waste a call, so they join the next chunk.
+        if may_yield && has_called && self.is_short_remainder(&chunk) {
+            mem::take(chunk.sub_batches.queued_mut().items_mut()).into_iter().for_each(|row| self.gate.hold(row));
+        }
+        if may_yield
+            && chunk.sub_batches.is_searching_for_poison()
             && let Err(until) = self.halving_throttle.admit(now)
         {
-            return delayed(sub_batches, until);
+            return self.park(chunk, until, now);
         }
-        match sub_batches.next_step(usize::MAX, &mut self.capacity) {
+        match chunk.sub_batches.next_step(self.chunk_size, &mut self.capacity, &self.history) {
             SubBatchStep::Call(sub_batch) => {
-                let timeout = self.timeout;
-                WriterState::Calling(Box::pin(HandlerCall::start(
-                    sub_batches,
-                    || (self.handler)(sub_batch),
-                    timeout,
-                    None,
-                )))
+                let call = Box::pin(self.handler.start(chunk.sub_batches, sub_batch, None));
+                WriterState::Calling { call, progress: chunk.progress, started_at: now }
             }
-            SubBatchStep::Delay(delay) => delayed(sub_batches, now + delay),
-            SubBatchStep::AwaitEarlier(until) => delayed(sub_batches, until),
-            SubBatchStep::Done | SubBatchStep::BlockShard(_) => WriterState::Idle,
+            SubBatchStep::Delay(delay) => delayed(chunk, now + delay),
+            SubBatchStep::AwaitEarlier(until) => delayed(chunk, until),
+            SubBatchStep::Done | SubBatchStep::BlockShard(_) => {
+                match chunk.progress.turn_since.filter(|_| chunk.progress.kind != ChunkKind::New) {
+                    Some(since) => self.turns.on_turn_ended(since, self.last_failure, now),
+                    None => self.turns.on_new_chunk_ended(now),
+                }
+                WriterState::Idle
+            }
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The future for a single handler call in `process` or `process_chunks`.
 
 use std::{
-    fmt::Display,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -11,24 +11,62 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::Instant;
 
-use super::{batch_failures::HandlerResponse, sub_batches::SubBatches};
+use super::{batch_failures::HandlerResult, sub_batches::SubBatches};
 use crate::{
-    adapters::calls::call_timeout::CallTimeout,
+    adapters::{batches::batch::Batch, calls::call_timeout::CallTimeout},
     config::timing::CLONE_RECHECK_INTERVAL,
     delivery::step::{WatchedCalls, poll_scope},
     util::timer::Timer,
 };
 
+/// The handler of a step, with the settings of its calls.
+pub(super) struct Handler<F, Fut: Future> {
+    call: F,
+    /// A pointer keeps the result's type parameters, which only inference can choose, out of the step's type.
+    interpret: fn(Fut::Output) -> HandlerResult,
+    pub(super) timeout: Option<Duration>,
+}
+
+impl<F, Fut: Future> Handler<F, Fut> {
+    pub(super) fn new(call: F, interpret: fn(Fut::Output) -> HandlerResult) -> Self {
+        Self { call, interpret, timeout: None }
+    }
+
+    /// Starts the call for `sub_batch`, which `sub_batches` has chosen.
+    pub(super) fn start<T>(
+        &mut self,
+        mut sub_batches: SubBatches<T>,
+        sub_batch: Arc<Batch<T>>,
+        watch: Option<WatchedCalls>,
+    ) -> HandlerCall<T, Fut>
+    where
+        F: FnMut(Arc<Batch<T>>) -> Fut,
+    {
+        let future = poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(|| (self.call)(sub_batch))));
+        let future = future.map_err(|panic| sub_batches.on_panic(panic)).ok();
+        HandlerCall {
+            future,
+            sub_batches: Some(sub_batches),
+            interpret: self.interpret,
+            timeout: self.timeout.map(CallTimeout::started),
+            has_succeeded: false,
+            timer: Timer::default(),
+            _watch: watch,
+        }
+    }
+}
+
 /// A running handler call, together with the batch that it belongs to. The future catches panics, applies the timeout,
 /// and settles the call's records.
 #[pin_project]
-pub(super) struct HandlerCall<T, Fut> {
+pub(super) struct HandlerCall<T, Fut: Future> {
     // The handler's future, or `None` once it has finished. Declared first so that it is dropped first, because
     // dropping `sub_batches` needs sole ownership of the batch that the handler holds.
     #[pin]
     future: Option<Fut>,
     // `None` once the call is over and the batch has been returned.
     sub_batches: Option<SubBatches<T>>,
+    interpret: fn(Fut::Output) -> HandlerResult,
     timeout: Option<CallTimeout>,
     has_succeeded: bool,
     timer: Timer,
@@ -42,33 +80,7 @@ pub(super) struct FinishedCall<T> {
     pub(super) has_succeeded: bool,
 }
 
-impl<T, Fut> HandlerCall<T, Fut> {
-    /// Starts the call. `call_handler` must invoke the handler with the sub-batch that `sub_batches` has chosen.
-    pub(super) fn start(
-        mut sub_batches: SubBatches<T>,
-        call_handler: impl FnOnce() -> Fut,
-        timeout: Option<Duration>,
-        watch: Option<WatchedCalls>,
-    ) -> Self {
-        let future = poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(call_handler)));
-        let future = future.map_err(|panic| sub_batches.on_panic(panic)).ok();
-        Self {
-            future,
-            sub_batches: Some(sub_batches),
-            timeout: timeout.map(CallTimeout::started),
-            has_succeeded: false,
-            timer: Timer::default(),
-            _watch: watch,
-        }
-    }
-}
-
-impl<T, Fut, R, X> Future for HandlerCall<T, Fut>
-where
-    Fut: Future<Output = Result<R, X>>,
-    R: Into<HandlerResponse>,
-    X: Display,
-{
+impl<T, Fut: Future> Future for HandlerCall<T, Fut> {
     type Output = Option<FinishedCall<T>>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -86,7 +98,7 @@ where
             match (this.sub_batches.as_mut(), result) {
                 // This consumes the result, which may hold a clone of the batch.
                 (Some(sub_batches), Ok(Ok(result))) => {
-                    *this.has_succeeded = sub_batches.on_handler_result(result.map(Into::into));
+                    *this.has_succeeded = sub_batches.on_handler_result((this.interpret)(result));
                 }
                 (Some(sub_batches), Ok(Err(limit))) => sub_batches.on_timeout(limit),
                 (Some(sub_batches), Err(panic)) => sub_batches.on_panic(panic),

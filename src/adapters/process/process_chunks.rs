@@ -4,7 +4,7 @@
 //! [`ProcessChunks`] moves chunks from a [`ChunkBuffer`] to a [`ChunkWriter`], and decides when the pipeline ends.
 
 use std::{
-    fmt::{self, Display},
+    fmt,
     ops::ControlFlow,
     pin::Pin,
     sync::Arc,
@@ -17,12 +17,14 @@ use pin_project::{pin_project, pinned_drop};
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::BatchFailures,
+    batch_failures::{BatchFailures, interpret},
     chunk_writer::{ChunkWriter, WriterEvent},
+    handler_call::Handler,
 };
 use crate::{
     adapters::{
         batches::batch::Batch,
+        calls::handler_error::FunctionError,
         chunks::{TryChunksTimeout, buffer::ChunkBuffer},
     },
     delivery::{
@@ -69,14 +71,22 @@ where
     /// | [`HandlerError::overloaded`](crate::HandlerError::overloaded) | the rows get another call after a backoff, in smaller calls if needed, and no attempt is used |
     /// | any other error | the chunk is halved until the failing row is alone, and only that row uses an attempt |
     ///
-    /// A row that has failed alone is redelivered through the earlier steps, and joins a later chunk. After
+    /// A row that has failed alone is redelivered through the earlier steps, and gets a call of its own. After
     /// [`max_attempts`](crate::KinesisStream::max_attempts), it becomes a
     /// [dead letter](crate::KinesisStream::dead_letter). Each call should write all its rows or none, because the rows
     /// of a failed call are written again.
     ///
-    /// All shards share a single call. A sink that refuses one shard's rows as overloaded therefore delays all shards.
-    /// So does a long run of failing rows, unless the handler [rejects](crate::HandlerError::reject) them. To isolate
-    /// shards from each other, use `process`.
+    /// All shards share a single call. Failed rows keep it for a second at a time, or for one slow call, and new chunks
+    /// then get as much time. A refusal as overloaded slows all shards down, unless the sink refuses a chunk for 10 s:
+    /// the other shards then go on without it.
+    ///
+    /// # Order
+    ///
+    /// Later rows can overtake the rows of a failed call. Behind [`resequence`](crate::DeliveryStreamExt::resequence),
+    /// they cannot: a failed row is retried in place, and the later rows of its shard wait until it has succeeded or is
+    /// set aside, as with [`in_order`](crate::Process::in_order). Other shards continue.
+    ///
+    /// # Blocking calls
     ///
     /// The handler runs in the same task as the upstream steps, so move a blocking write to `spawn_blocking`. To share
     /// a connection between calls, keep it in a `tokio::sync::Mutex`.
@@ -109,19 +119,19 @@ where
     ///
     /// Polling panics outside of a tokio runtime. A panic of the handler is treated as in
     /// [`process`](crate::Batches::process).
-    pub fn process_chunks<R, X, F, Fut>(self, handler: F) -> ProcessChunks<S, T, E, F, Fut>
+    pub fn process_chunks<R, X, Kind, F, Fut>(self, handler: F) -> ProcessChunks<S, T, E, F, Fut>
     where
         F: FnMut(Arc<Batch<T>>) -> Fut,
         Fut: Future<Output = Result<R, X>>,
         R: Into<BatchFailures>,
-        X: Display,
+        X: FunctionError<Kind>,
         E: From<KinesisError>,
     {
         let (source, buffer) = self.into_buffer(StepRole::ProcessChunks);
         ProcessChunks {
             source: Some(source),
+            writer: ChunkWriter::new(Handler::new(handler, interpret), &buffer),
             buffer,
-            writer: ChunkWriter::new(handler),
             failed_at: None,
             no_progress_since: None,
             timer: Timer::default(),
@@ -133,7 +143,7 @@ where
 /// and its futures are.
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project(PinnedDrop, project = PinnedProcessChunks)]
-pub struct ProcessChunks<S, T, E, F, Fut> {
+pub struct ProcessChunks<S, T, E, F, Fut: Future> {
     #[pin]
     source: Option<S>,
     buffer: ChunkBuffer<Delivery<T>, E>,
@@ -145,12 +155,12 @@ pub struct ProcessChunks<S, T, E, F, Fut> {
     timer: Timer,
 }
 
-impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
+impl<S, T, E, F, Fut: Future> ProcessChunks<S, T, E, F, Fut> {
     /// Sets how long a single call may take. There is no limit by default.
     ///
     /// A call that exceeds the limit is cancelled, and its chunk is halved as after an error. For a row that times out
     /// alone, the rule of [`Handle::timeout`](crate::Handle::timeout) applies: the row's last attempt counts only once
-    /// the sink is known to work. Each retry of that row gets a separate call.
+    /// the sink is known to work.
     ///
     /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
     /// until the write has dropped it.
@@ -167,20 +177,20 @@ impl<S, T, E, F, Fut> ProcessChunks<S, T, E, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.writer.timeout = Some(timeout);
+        self.writer.handler.timeout = Some(timeout);
         self.buffer.input.drain_policy.call_timeout = Some(timeout);
         self
     }
 }
 
 #[pinned_drop]
-impl<S, T, E, F, Fut> PinnedDrop for ProcessChunks<S, T, E, F, Fut> {
+impl<S, T, E, F, Fut: Future> PinnedDrop for ProcessChunks<S, T, E, F, Fut> {
     fn drop(self: Pin<&mut Self>) {
         self.project().cancel();
     }
 }
 
-impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut> {
+impl<S, T, E, F, Fut: Future> PinnedProcessChunks<'_, S, T, E, F, Fut> {
     /// Drops the source, the running call and the waiting rows, without acknowledging any record.
     fn cancel(&mut self) {
         self.buffer.cancel(self.source.as_mut(), || self.writer.cancel());
@@ -194,13 +204,11 @@ fn register_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Re
     item.inspect(|row| input.on_item(row.handle()))
 }
 
-impl<S, T, E, R, X, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut>
+impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
     F: FnMut(Arc<Batch<T>>) -> Fut,
-    Fut: Future<Output = Result<R, X>>,
-    R: Into<BatchFailures>,
-    X: Display,
+    Fut: Future,
 {
     /// Runs the numbered phases below, and repeats them as long as they make progress. Returns `Ready` once the step
     /// has to end.
@@ -219,17 +227,16 @@ where
             ready!(self.poll_source(&mut yield_point, cx));
             // 4. A drain waits for calls, but not for backoffs. If the subscription holds no lease, no shard drains,
             //    and a close is visible only as the end of the input.
-            if self.buffer.input.poll_drain(cx).is_some() || self.buffer.input.has_ended {
-                self.writer.nack_draining_rows(self.buffer);
+            let is_draining = self.buffer.input.poll_drain(cx).is_some();
+            if is_draining || self.buffer.input.has_ended || self.buffer.has_failed() {
+                self.writer.skip_waits(self.buffer, is_draining, Instant::now());
             }
-            // 5. An idle writer takes the next chunk. After an error, the step does not wait for suspended shards.
+            // 5. An idle writer starts its next call. After an error, the step waits for no retry and no shard.
             if !self.writer.is_busy() {
-                match self.buffer.poll_chunk(cx) {
-                    Poll::Ready(Some(chunk)) => {
-                        self.writer.start(chunk, Instant::now());
-                        continue;
-                    }
-                    Poll::Ready(None) if self.buffer.has_failed() || !self.writer.has_suspended_rows() => {
+                match self.writer.poll_start(self.buffer, cx) {
+                    Poll::Ready(Some(())) => continue,
+                    Poll::Ready(None) if self.writer.has_work() => {}
+                    Poll::Ready(None) if self.buffer.has_failed() || !self.writer.has_blocked_rows() => {
                         return Poll::Ready(());
                     }
                     Poll::Ready(None) | Poll::Pending => {}
@@ -245,7 +252,7 @@ where
         }
     }
 
-    /// Polls the writer's running call or delay, reports the call's state to the watchdog, and requeues the rows that
+    /// Polls the writer's running call or delay, reports the call's state to the watchdog, and requeues the parts that
     /// are due. Returns whether the call or delay has ended.
     fn poll_writer(&mut self, cx: &mut Context<'_>) -> bool {
         let polled = self.writer.poll_progress(cx);
@@ -256,7 +263,7 @@ where
             *self.no_progress_since = None;
         }
         self.buffer.input.watch_chunk_call(self.writer.pending_call_limit());
-        self.writer.requeue_due_rows(self.buffer, Instant::now());
+        self.writer.requeue_due_parts(self.buffer, Instant::now());
         polled.is_ready()
     }
 
@@ -264,8 +271,8 @@ where
     /// yield to other tasks.
     fn poll_source(&mut self, yield_point: &mut YieldPoint, cx: &mut Context<'_>) -> Poll<()> {
         let has_waiting_rows =
-            self.writer.has_suspended_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
-        self.buffer.set_busy(self.writer.is_busy() || has_waiting_rows);
+            self.writer.has_blocked_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
+        self.buffer.set_busy(self.writer.has_work() || has_waiting_rows);
         let filled = self.buffer.poll_fill(self.source.as_mut(), register_row, yield_point, cx);
         if self.buffer.has_failed() && self.failed_at.is_none() {
             *self.failed_at = Some(Instant::now());
@@ -289,7 +296,7 @@ where
             }
             return Poll::Ready(ControlFlow::Break(()));
         }
-        let Some(wake_at) = deadline.into_iter().chain(self.writer.due_at()).min() else { return Poll::Pending };
+        let Some(wake_at) = deadline.into_iter().chain(self.writer.due_at(now)).min() else { return Poll::Pending };
         self.timer.poll(wake_at, cx).map(ControlFlow::Continue)
     }
 
@@ -305,13 +312,11 @@ where
     }
 }
 
-impl<S, T, E, R, X, F, Fut> Future for ProcessChunks<S, T, E, F, Fut>
+impl<S, T, E, F, Fut> Future for ProcessChunks<S, T, E, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
     F: FnMut(Arc<Batch<T>>) -> Fut,
-    Fut: Future<Output = Result<R, X>>,
-    R: Into<BatchFailures>,
-    X: Display,
+    Fut: Future,
     E: From<KinesisError>,
 {
     type Output = Result<(), E>;
@@ -334,11 +339,11 @@ where
     }
 }
 
-impl<S: fmt::Debug, T, E, F, Fut> fmt::Debug for ProcessChunks<S, T, E, F, Fut> {
+impl<S: fmt::Debug, T, E, F, Fut: Future> fmt::Debug for ProcessChunks<S, T, E, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ProcessChunks")
             .field("source", &self.source)
-            .field("timeout", &self.writer.timeout)
+            .field("timeout", &self.writer.handler.timeout)
             .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,10 @@
 //! Decides which rows of a chunk may be passed to the handler, based on the state of their shards (B17).
 //!
 //! A chunk has rows from several shards, so it cannot wait for one shard as a batch in `process` does. Instead the gate
-//! holds back the rows of a suspended shard, which is paused or whose lease is in doubt, and the other rows continue.
+//! holds back the rows of such a shard, and the other rows continue. A shard waits while it is suspended, that is,
+//! paused or with its lease in doubt, and while it is *blocked* by an earlier chunk that it must not overtake.
+
+use std::collections::BTreeMap;
 
 use foldhash::{HashMap, HashSet};
 use tokio::time::Instant;
@@ -10,7 +13,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
-        step::{Assignment, AssignmentStatus, Buffered, RecordKey, ShardHandle},
+        step::{Assignment, AssignmentStatus, Buffered, RecordKey, ShardHandle, StoppedShards},
     },
 };
 
@@ -18,7 +21,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RowDecision {
     Call,
-    /// The row is held back until its shard resumes.
+    /// The row is held back until its shard resumes, and the earlier rows are written.
     Suspend,
     /// The row is nacked without using an attempt, and left to its shard's next owner.
     Nack,
@@ -41,9 +44,9 @@ fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
 }
 
 /// The serial number of a shard, and one of its generations.
-type Generation = (usize, u64);
+pub(super) type Generation = (usize, u64);
 
-fn generation(shard: &ShardHandle) -> Generation {
+pub(super) fn generation(shard: &ShardHandle) -> Generation {
     let key = shard.key();
     (key.shard, key.record_id.generation())
 }
@@ -54,42 +57,54 @@ fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
     runs.map(|run| (generation(run[0].handle()), run[0].handle())).collect()
 }
 
-/// Holds back the rows of suspended shards, and tracks the shards whose rows are left to the next owner. Dropping the
-/// gate nacks the rows that it holds.
+/// Holds back the rows of suspended and blocked shards, and tracks the shards whose rows are left to the next owner.
+/// Dropping the gate nacks the rows that it holds.
 pub(super) struct ShardGate<T> {
-    suspended_rows: Buffered<Vec<Delivery<T>>>,
-    /// The generations that have rows in `suspended_rows`. Their later rows must not overtake the held rows.
-    suspended_generations: HashSet<Generation>,
-    /// When to check the suspended shards again, since a step is not notified when a shard resumes. `None` while no row
-    /// is held.
+    /// No list is empty. Each stops its shard from delivering, so that the step does not fill up with its rows.
+    held: BTreeMap<Generation, Buffered<Vec<Delivery<T>>>>,
+    stopped: StoppedShards,
+    /// When to check the held rows again, since a step is not notified when a shard resumes. `None` while no row is
+    /// held.
     recheck_at: Option<Instant>,
     /// For each shard, by serial number, the last row that was nacked and left to the next owner.
     last_nacked: HashMap<usize, RecordKey>,
 }
 
 impl<T> ShardGate<T> {
-    /// Creates an empty gate, which keeps the rows of suspended or lost shards out of the calls of `process_chunks`.
-    pub(super) fn new() -> Self {
-        Self {
-            suspended_rows: Buffered::default(),
-            suspended_generations: HashSet::default(),
-            recheck_at: None,
-            last_nacked: HashMap::default(),
-        }
+    /// Creates an empty gate, which lists the shards that it stops in `stopped`.
+    pub(super) fn new(stopped: StoppedShards) -> Self {
+        Self { held: BTreeMap::new(), stopped, recheck_at: None, last_nacked: HashMap::default() }
     }
 
-    /// Returns when to call [`take_resumed`](Self::take_resumed), or `None` if no row is held.
+    pub(super) fn holds_rows(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Returns when to call [`take_free`](Self::take_free) at the latest, or `None` if no row is held.
     pub(super) fn recheck_at(&self) -> Option<Instant> {
         self.recheck_at
     }
 
-    /// Removes the rows that must not be passed to the handler at the moment. Rows of a shard that is paused, or whose
-    /// lease is in doubt, are held back until it resumes. Rows that have to be left to the shard's next owner are
-    /// nacked.
-    pub(super) fn admit(&mut self, rows: &mut Vec<Delivery<T>>) {
+    /// Returns whether rows of this shard that are already being worked on may get a call.
+    pub(super) fn allows_call(&self, shard: &ShardHandle) -> bool {
+        self.decide(shard, false) == RowDecision::Call
+    }
+
+    /// Removes the rows of a new chunk that must not be passed to the handler at the moment, and holds or nacks them.
+    /// They must not overtake held rows, nor the chunks that have `blocked` their generation.
+    pub(super) fn admit_new(&mut self, rows: &mut Vec<Delivery<T>>, blocked: &HashSet<Generation>) {
+        self.admit(rows, |gate, generation| blocked.contains(generation) || gate.held.contains_key(generation));
+    }
+
+    /// Like [`admit_new`](Self::admit_new), for rows that precede all held rows of their shards.
+    pub(super) fn admit_begun(&mut self, rows: &mut Vec<Delivery<T>>) {
+        self.admit(rows, |_, _| false);
+    }
+
+    fn admit(&mut self, rows: &mut Vec<Delivery<T>>, must_wait: impl Fn(&Self, &Generation) -> bool) {
         let mut excluded = HashMap::default();
         for (generation, shard) in generations(rows) {
-            let decision = decide(shard.status(), self.earlier_decision(shard));
+            let decision = self.decide(shard, must_wait(self, &generation));
             if decision != RowDecision::Call {
                 excluded.insert(generation, decision);
             }
@@ -99,7 +114,7 @@ impl<T> ShardGate<T> {
         }
         for row in rows.extract_if(.., |row| excluded.contains_key(&generation(row.handle()))) {
             if excluded.get(&generation(row.handle())) == Some(&RowDecision::Suspend) {
-                self.suspend_row(row);
+                self.hold(row);
             } else {
                 self.nack_for_next_owner(row);
             }
@@ -108,51 +123,82 @@ impl<T> ShardGate<T> {
 
     /// Removes and nacks the rows of shards that are draining or lost.
     pub(super) fn nack_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
+        self.nack_unless(rows, Assignment::allows_new_work);
+    }
+
+    /// Removes and nacks the rows of the shards whose assignment `keeps` does not accept.
+    pub(super) fn nack_unless(&mut self, rows: &mut Vec<Delivery<T>>, keeps: fn(Assignment) -> bool) {
         let shards = generations(rows).into_iter();
-        let leaving: HashSet<Generation> = shards
-            .filter(|(_, shard)| !shard.assignment().allows_new_work())
-            .map(|(generation, _)| generation)
-            .collect();
+        let leaving: HashSet<Generation> =
+            shards.filter(|(_, shard)| !keeps(shard.assignment())).map(|(generation, _)| generation).collect();
         for row in rows.extract_if(.., |row| leaving.contains(&generation(row.handle()))) {
             self.nack_for_next_owner(row);
         }
     }
 
-    /// Returns the held rows whose shards have resumed, in their original order. Returns nothing before `recheck_at`.
-    pub(super) fn take_resumed(&mut self, now: Instant) -> Vec<Delivery<T>> {
-        if self.recheck_at.take_if(|at| *at <= now).is_none() {
-            return Vec::new();
+    /// Nacks the held rows of shards that are draining or lost.
+    pub(super) fn nack_held_leaving(&mut self) {
+        let is_leaving = |rows: &Buffered<Vec<Delivery<T>>>| !rows.records[0].handle().assignment().allows_new_work();
+        let leaving: Vec<_> = self.held.extract_if(.., |_, rows| is_leaving(rows)).collect();
+        for (_, mut rows) in leaving {
+            rows.take().into_iter().for_each(|row| self.nack_for_next_owner(row));
         }
-        let mut rows = self.suspended_rows.take();
-        self.suspended_generations.clear();
-        self.admit(&mut rows);
-        rows
     }
 
-    /// Returns the decision that still applies to earlier rows of this shard's generation, or `Call` if no such row was
-    /// nacked or is being held. A new row inherits that decision, so that it cannot overtake the earlier rows.
-    fn earlier_decision(&self, shard: &ShardHandle) -> RowDecision {
+    /// Returns the held rows whose shards are neither suspended nor `blocked`, each shard's rows in their order.
+    pub(super) fn take_free(&mut self, blocked: &HashSet<Generation>, now: Instant) -> Vec<Delivery<T>> {
+        let is_free = |generation: &Generation, rows: &mut Buffered<Vec<Delivery<T>>>| {
+            !blocked.contains(generation)
+                && decide(rows.records[0].handle().status(), RowDecision::Call) != RowDecision::Suspend
+        };
+        let mut free = Vec::new();
+        for (_, mut rows) in self.held.extract_if(.., is_free) {
+            // Rows that a chunk has given back precede the rows that were held for that chunk.
+            rows.records.sort_by_key(|row| (row.handle().key().record_id, row.rank()));
+            free.append(&mut rows.records);
+        }
+        self.recheck_at.take_if(|at| *at <= now || self.held.is_empty());
+        if self.holds_rows() {
+            self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK_INTERVAL);
+        }
+        free
+    }
+
+    /// Holds a row back until [`take_free`](Self::take_free) finds that its shard need not wait.
+    pub(super) fn hold(&mut self, row: Delivery<T>) {
+        self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
+        let rows = self.held.entry(generation(row.handle())).or_default();
+        rows.hold.stop_shard(row.handle(), &self.stopped);
+        rows.push(row);
+    }
+
+    /// Nacks all held rows.
+    pub(super) fn clear(&mut self) {
+        self.held.clear();
+        self.recheck_at = None;
+    }
+
+    /// Decides for the rows of a shard. `must_wait` is true if earlier rows of its generation are waiting.
+    fn decide(&self, shard: &ShardHandle, must_wait: bool) -> RowDecision {
         let key = shard.key();
-        if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {
+        let earlier = if self.last_nacked.get(&key.shard).is_some_and(|nacked| nacked.shares_generation(&key)) {
             RowDecision::Nack
-        } else if self.suspended_generations.contains(&generation(shard)) {
+        } else if must_wait {
             RowDecision::Suspend
         } else {
             RowDecision::Call
-        }
-    }
-
-    /// Holds a row back until its shard resumes, and schedules a check for that.
-    fn suspend_row(&mut self, row: Delivery<T>) {
-        self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
-        self.suspended_generations.insert(generation(row.handle()));
-        self.suspended_rows.records.push(row);
+        };
+        decide(shard.status(), earlier)
     }
 
     /// Nacks a row without using an attempt, and remembers it so that the later rows of its generation are nacked too.
     fn nack_for_next_owner(&mut self, row: Delivery<T>) {
         let key = row.handle().key();
-        self.last_nacked.insert(key.shard, key);
+        // A row of a lost lease must not replace the entry of a later generation.
+        let last = self.last_nacked.entry(key.shard).or_insert(key);
+        if last.record_id < key.record_id {
+            *last = key;
+        }
         row.nack_unseen();
     }
 }

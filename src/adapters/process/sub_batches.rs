@@ -1,8 +1,10 @@
 //! Passes a batch to the handler in one or more sub-batches, and settles each sub-batch after its call.
 //!
-//! **With `in_order`, a failed record stays here for its next attempt,** because a redelivery would let later records
-//! overtake it. The record is returned to the subscription only once this instance can no longer retry it, and then
-//! blocks all later records.
+//! **[`Search`] and [`BatchOverload`] choose how many of the waiting items each call gets.**
+//!
+//! **In an ordered batch, a failed record stays here for its next attempt,** because a redelivery would let later
+//! records overtake it. The record is returned to the subscription only once this instance can no longer retry it, and
+//! then blocks all later records.
 //!
 //! **Items that an overloaded sink refuses return to the front of the batch** (B13), and [`BatchOverload`] paces their
 //! retries.
@@ -15,17 +17,21 @@
 //! the sink works.
 //!
 //! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
-//! records. The caller [removes](SubBatches::filter_next) the records that must not be passed to the handler.
+//! records. The caller [removes](SubBatches::filter_queued) the records that must not be passed to the handler.
 
-use std::{convert::Infallible, fmt::Display, mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
+use std::{mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
 
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, SubBatchInfo, decide_batch_action},
+    batch_failures::{
+        BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult, SubBatchInfo, decide_batch_action,
+    },
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
     call_start::CallStart,
     halving::PoisonSearch,
+    item_queue::ItemQueue,
+    search::{Search, SearchEvent, SearchHistory},
     trials::{TrialOutcome, TrialScheduler, TrialStrategy},
 };
 use crate::{
@@ -76,12 +82,11 @@ enum CallResultKind {
     PerItem,
     /// At least one item was rejected.
     Rejection,
-    /// The call timed out. `alone` identifies the record if the call had only one item.
-    TimedOut { alone: Option<RecordKey> },
+    TimedOut,
 }
 
-/// The unsettled remainder of a batch, divided into sub-batches that each get a handler call. Dropping this value nacks
-/// their records.
+/// The unsettled remainder of a batch, from which each handler call takes a sub-batch. Dropping this value nacks its
+/// records.
 pub(super) struct SubBatches<T> {
     /// The serial number of the shard of the batch's first record.
     pub(super) first_shard: usize,
@@ -92,6 +97,13 @@ pub(super) struct SubBatches<T> {
     /// When the call for `in_flight` started.
     call_start: CallStart,
     last_result: CallResultKind,
+    /// Whether the last call would have been halved if it had had more items.
+    has_failed_alone: bool,
+    /// Whether the last call was for items that had failed alone before.
+    is_lone_retry: bool,
+    /// The result of the last call, until it has been recorded in `search`.
+    search_event: Option<SearchEvent>,
+    search: Search,
     /// The action that is still to be applied to `in_flight`, and until when to wait for other clones of it to be
     /// dropped.
     pending_action: Option<(BatchAction, Instant)>,
@@ -100,14 +112,15 @@ pub(super) struct SubBatches<T> {
     retry: Option<(Batch<T>, Option<Duration>)>,
     /// When the most recent retry backoff ends.
     retry_at: Option<Instant>,
-    /// The sub-batches that are waiting for their call, in reverse order: the last element is next.
-    queued: Vec<Buffered<Batch<T>>>,
-    /// Whether the next queued sub-batch is the remainder that did not fit into the last call.
-    has_unsent_remainder: bool,
+    queued: ItemQueue<T>,
+    /// The number of failed items that have returned to the front of `queued`. No other item joins their call.
+    retried_items: Option<usize>,
+    /// The number of items at the front of `queued` that the sink refused in the last call.
+    refused_items: usize,
     /// How much of the last call the sink accepted, until that has been recorded in `overload`.
     acceptance: Option<SinkAcceptance>,
     overload: BatchOverload,
-    /// Identifies the step as an ordered sink. Set with `in_order`.
+    /// Identifies the step as an ordered sink. Set if the batch has to keep its order.
     ordered_sink: Option<SinkId>,
     is_halved: bool,
     poison_search: PoisonSearch,
@@ -133,9 +146,8 @@ pub(super) enum SubBatchStep<T> {
 }
 
 impl<T> SubBatches<T> {
-    /// Creates the state that takes one batch through its handler calls, halving and retries. It starts with the whole
-    /// batch as a single sub-batch. `ordered_sink` is set under `in_order`, and `supports_trials` is true for a
-    /// built-in sink.
+    /// Creates the state that takes one batch through its handler calls, halving and retries. `ordered_sink` is set if
+    /// the batch has to keep its order, and `supports_trials` is true for a built-in sink.
     pub(super) fn new(batch: Batch<T>, step: StepId, ordered_sink: Option<SinkId>, supports_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| FlowControlHold::for_work(first.handle()));
         Self {
@@ -145,11 +157,16 @@ impl<T> SubBatches<T> {
             in_flight: Arc::default(),
             call_start: CallStart::default(),
             last_result: CallResultKind::WholeCall,
+            has_failed_alone: false,
+            is_lone_retry: false,
+            search_event: None,
+            search: Search::default(),
             pending_action: None,
             retry: None,
             retry_at: None,
-            queued: vec![Buffered::new(batch)],
-            has_unsent_remainder: false,
+            queued: batch.deliveries.into(),
+            retried_items: None,
+            refused_items: 0,
             acceptance: None,
             overload: BatchOverload::new(),
             ordered_sink,
@@ -161,38 +178,53 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Creates the state that takes one chunk of `process_chunks` through its handler calls. It starts with the whole
-    /// chunk as a single sub-batch, followed by a separate sub-batch for each of the `singles`, which are probes,
-    /// and rows whose last attempt timed out alone.
-    pub(super) fn from_chunk(chunk: Vec<Delivery<T>>, singles: Vec<Delivery<T>>, step: StepId) -> Self {
-        let mut sub_batches = Self::new(Batch::from_deliveries(chunk), step, None, false);
-        sub_batches.kind = BatchKind::Chunk;
-        sub_batches
-            .queued
-            .splice(0..0, singles.into_iter().rev().map(|single| Buffered::new(Batch::from_deliveries(vec![single]))));
+    /// Creates the state that takes one chunk of `process_chunks` through its handler calls.
+    pub(super) fn from_chunk(rows: ItemQueue<T>, step: StepId, ordered_sink: Option<SinkId>) -> Self {
+        let mut sub_batches = Self::new(Batch::default(), step, ordered_sink, false);
+        (sub_batches.kind, sub_batches.queued) = (BatchKind::Chunk, rows);
         sub_batches
     }
 
-    /// Lets `filter` remove items from the next sub-batch. If that empties the sub-batch, this discards it and
-    /// continues with the following sub-batch. `process_chunks` uses this before each call, to take out the rows of
-    /// suspended or lost shards.
-    pub(super) fn filter_next(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
-        while let Some(sub_batch) = self.queued.last_mut() {
-            filter(&mut sub_batch.records.deliveries);
-            if !sub_batch.records.is_empty() {
-                return;
-            }
-            self.queued.pop();
+    pub(super) fn is_ordered(&self) -> bool {
+        self.ordered_sink.is_some()
+    }
+
+    pub(super) fn search(&self) -> &Search {
+        &self.search
+    }
+
+    /// Returns for how long the sink has refused every call, or `None` if it has not refused the last one.
+    pub(super) fn refused_for(&self, now: Instant) -> Option<Duration> {
+        self.overload.refused_for(now)
+    }
+
+    /// Returns the failed items that wait for their next attempt.
+    pub(super) fn failed_items(&self) -> &[Delivery<T>] {
+        self.retry.as_ref().map_or(&[], |(failed, _)| &failed.deliveries)
+    }
+
+    pub(super) fn queued(&self) -> &ItemQueue<T> {
+        &self.queued
+    }
+
+    /// Gives access to the waiting items, to remove items that are not being searched.
+    pub(super) fn queued_mut(&mut self) -> &mut ItemQueue<T> {
+        &mut self.queued
+    }
+
+    /// Lets `filter` remove any of the items that wait for a call.
+    pub(super) fn filter_queued(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) {
+        if self.queued.filter(filter) {
+            self.search.reset();
         }
     }
 
-    /// Lets `filter` remove items from all queued sub-batches, and discards the sub-batches that become empty.
-    /// `process_chunks` uses this to nack the rows of leaving shards while the chunk waits for a backoff or delay.
-    pub(super) fn filter_queued(&mut self, mut filter: impl FnMut(&mut Vec<Delivery<T>>)) {
-        for sub_batch in &mut self.queued {
-            filter(&mut sub_batch.records.deliveries);
+    /// Lets `filter` remove any of the failed items that wait for their next attempt.
+    pub(super) fn filter_failed(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) {
+        if let Some((failed, _)) = &mut self.retry {
+            filter(&mut failed.deliveries);
         }
-        self.queued.retain(|sub_batch| !sub_batch.records.is_empty());
+        self.retry.take_if(|(failed, _)| failed.is_empty());
     }
 
     /// Returns whether the call has ended, but cannot be settled because another task still holds its sub-batch.
@@ -203,11 +235,6 @@ impl<T> SubBatches<T> {
     /// Returns whether the handler rejected an item in the last call.
     pub(super) fn has_rejected(&self) -> bool {
         self.last_result == CallResultKind::Rejection
-    }
-
-    /// Returns the record of the last call, if that call had a single item and timed out.
-    pub(super) fn timed_out_alone(&self) -> Option<RecordKey> {
-        if let CallResultKind::TimedOut { alone } = self.last_result { alone } else { None }
     }
 
     /// Returns whether failed records wait here for their next attempt.
@@ -229,63 +256,66 @@ impl<T> SubBatches<T> {
         self.kind == BatchKind::Chunk || first.handle().assignment().allows_new_work()
     }
 
-    /// Decides the batch's next step. Trials come first, then the retry of failed records, and then the queued
-    /// sub-batches. A sub-batch is cut to `max_items`, and to the size that an overloaded sink allows.
+    /// Decides the batch's next step. Trials come first, then the retry of failed records, and then the queued items.
+    /// A call has at most `max_items` items.
     ///
-    /// Call this only after [`settle_call`](Self::settle_call) has returned `None` for the previous call.
-    pub(super) fn next_step(&mut self, max_items: usize, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
+    /// Call this only after [`record_result`](Self::record_result) has returned `None` for the previous call.
+    pub(super) fn next_step(
+        &mut self,
+        max_items: usize,
+        capacity: &mut SinkCapacity,
+        history: &SearchHistory,
+    ) -> SubBatchStep<T> {
         if self.is_next_suspended() {
             return SubBatchStep::Delay(ASSIGNMENT_RECHECK_INTERVAL);
         }
         if let Some(trial) = self.trials.as_mut().and_then(|trials| trials.take_next(&mut self.queued)) {
             return self.start_call(trial, capacity);
         }
-        let mut sub_batch = match self.retry.take() {
-            Some((failed, _)) if failed.assignment() == Assignment::Revoked => failed,
-            Some((failed, _)) if !failed.assignment().allows_delivery() => return self.nack_and_block(failed),
-            Some((failed, Some(delay))) => {
-                self.retry = Some((failed, None));
-                self.retry_at = Some(Instant::now() + delay);
-                return SubBatchStep::Delay(delay);
-            }
-            Some((failed, None)) => {
-                let needs_whole_records = sink_stores_position(&failed);
-                let retried = prepare_retry(failed, needs_whole_records);
-                if retried.is_empty() {
-                    return self.next_step(max_items, capacity);
-                }
-                retried
-            }
-            None => match self.queued.pop() {
-                Some(mut sub_batch) => sub_batch.take(),
-                None => return SubBatchStep::Done,
-            },
-        };
-        if !sub_batch.deliveries.first().is_some_and(|first| self.may_call(first)) {
-            self.nack_rest(sub_batch);
+        if let Some((failed, _)) = self.retry.take_if(|(failed, _)| !failed.assignment().allows_delivery()) {
+            return self.nack_and_block(failed);
+        }
+        if let Some(delay) = self.advance_retry() {
+            return SubBatchStep::Delay(delay);
+        }
+        let Some(first) = self.queued.first().filter(|first| self.may_call(first)) else {
+            self.queued = ItemQueue::default();
             return SubBatchStep::Done;
-        }
-        let overload_limit = self.overload.max_items(capacity);
-        let cut_at = if sink_stores_position(&sub_batch) || sub_batch.len() <= overload_limit {
-            split_index(&sub_batch, max_items.min(overload_limit))
-        } else {
-            Some(overload_limit)
         };
-        self.has_unsent_remainder = cut_at.is_some();
-        if let Some(index) = cut_at {
-            self.queued.push(Buffered::new(sub_batch.split_off(index)));
+        let size = self.retried_items.unwrap_or_else(|| self.search.max_items(history));
+        let mut len = self.queued.call_len(size.min(max_items).min(self.overload.max_items(capacity)), history);
+        if first.stage() == ResequenceStage::SINK {
+            len = self.queued.whole_records_len(len);
         }
+        let sub_batch = self.queued.take_front(len);
         if let Some(until) = self.wait_for_earlier(&sub_batch) {
-            self.queued.push(Buffered::new(sub_batch));
+            self.queued.push_front(sub_batch.deliveries);
             return SubBatchStep::AwaitEarlier(until);
         }
+        self.retried_items = None;
         self.start_call(sub_batch, capacity)
+    }
+
+    /// Starts the backoff of the failed records, and returns its length. Once that has elapsed, the next call of this
+    /// method starts their next attempt, and puts them at the front of the queue.
+    pub(super) fn advance_retry(&mut self) -> Option<Duration> {
+        let (failed, delay) = self.retry.take()?;
+        if let Some(delay) = delay {
+            (self.retry, self.retry_at) = (Some((failed, None)), Some(Instant::now() + delay));
+            return Some(delay);
+        }
+        let needs_whole_records = sink_stores_position(&failed);
+        let retried = prepare_retry(failed, needs_whole_records).deliveries;
+        self.retried_items = Some(retried.len()).filter(|len| *len > 0);
+        self.queued.push_front(retried);
+        None
     }
 
     /// Records the start of a call, and returns the step that shares `sub_batch` with the handler.
     fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
         self.call_start = CallStart::now(self.step, &sub_batch.deliveries);
         self.overload.on_call_start(capacity, Instant::now());
+        self.is_lone_retry = sub_batch.deliveries.first().is_some_and(Delivery::has_failed_alone);
         self.in_flight = Arc::new(sub_batch);
         SubBatchStep::Call(Arc::clone(&self.in_flight))
     }
@@ -307,7 +337,7 @@ impl<T> SubBatches<T> {
     /// maximum size of a call. If so, the scheduler frees the shard during the failed record's backoff, and appends the
     /// shard's next batch to this batch.
     pub(super) fn wants_later_records(&self, max_items: usize) -> bool {
-        let waiting = self.queued.iter().map(|sub_batch| sub_batch.records.len()).sum();
+        let waiting = self.queued.items().len();
         self.retry.is_some() && self.trials.as_ref().is_some_and(|trials| trials.wants_records(waiting, max_items))
     }
 
@@ -321,7 +351,7 @@ impl<T> SubBatches<T> {
         {
             return Err(batch);
         }
-        self.queued.insert(0, Buffered::new(batch));
+        self.queued.items_mut().extend(batch);
         if let Some((_, delay @ None)) = &mut self.retry
             && self.trials.as_ref().is_some_and(TrialScheduler::keeps_retry_delay)
         {
@@ -355,10 +385,32 @@ impl<T> SubBatches<T> {
         matches!(self.acceptance, Some(SinkAcceptance::ItemsRefused { .. }))
     }
 
-    /// Records in `capacity` how much of the last call the sink accepted. Returns the backoff during which the batch
-    /// has to keep its slot, if the sink refused items.
-    pub(super) fn take_overload_delay(&mut self, capacity: &mut SinkCapacity, now: Instant) -> Option<OverloadDelay> {
-        self.overload.on_call_result(self.acceptance.take()?, capacity, now)
+    /// Returns whether a call has ended whose result is not [recorded](Self::record_result) yet.
+    pub(super) fn has_result(&self) -> bool {
+        self.acceptance.is_some()
+    }
+
+    /// Records the result of the last call, once [`settle_call`](Self::settle_call) has returned `None`. Returns the
+    /// backoff during which the batch has to keep its slot, if the sink refused items.
+    pub(super) fn record_result(
+        &mut self,
+        capacity: &mut SinkCapacity,
+        history: &mut SearchHistory,
+        now: Instant,
+    ) -> Option<OverloadDelay> {
+        let acceptance = self.acceptance.take()?;
+        let delay = self.overload.on_call_result(acceptance, capacity, &mut history.limit, now);
+        if let Some(event) = self.search_event.take() {
+            self.search.record(event, history);
+            // All halves have succeeded, so a later failure has another cause.
+            if !self.search.is_active() {
+                self.poison_search = PoisonSearch::default();
+            }
+            if self.is_lone_retry {
+                history.on_retry(event);
+            }
+        }
+        delay
     }
 
     /// Records that another call's success has ended the overload backoff early.
@@ -369,12 +421,19 @@ impl<T> SubBatches<T> {
     /// Nacks the refused items that must not get another call, because they are too old or another part of their record
     /// has failed. Returns whether the batch has to keep waiting for its backoff.
     pub(super) fn recheck_refused(&mut self, now: Instant) -> bool {
-        let Some(refused) = self.queued.last_mut().map(|part| &mut part.records) else { return false };
-        if self.ordered_sink.is_none() || sink_stores_position(refused) {
-            refused.deliveries.extract_if(.., |part| part.has_failed_sibling()).for_each(Delivery::nack_unseen);
+        let Some(first) = self.queued.first() else { return false };
+        let len = self.queued.items().len();
+        // Looking at the whole queue after each refusal would take quadratic time.
+        if (self.ordered_sink.is_none() || first.stage() == ResequenceStage::SINK)
+            && self.queued.items().iter().take(self.refused_items).any(Delivery::has_failed_sibling)
+        {
+            self.queued
+                .filter(|items| items.extract_if(.., |part| part.has_failed_sibling()).for_each(Delivery::nack_unseen));
         }
-        let keeps_waiting = self.overload.recheck_refused(refused, now);
-        self.queued.pop_if(|part| part.records.is_empty());
+        let keeps_waiting = self.overload.recheck_refused(&mut self.queued, self.refused_items, now);
+        if self.queued.items().len() < len {
+            self.search.reset();
+        }
         keeps_waiting
     }
 
@@ -384,28 +443,23 @@ impl<T> SubBatches<T> {
         match (&self.pending_action, &self.retry) {
             (Some(_), _) => false,
             (None, Some((failed, _))) => !failed.assignment().allows_delivery(),
-            (None, None) => self.next_record().is_some_and(|next| !next.handle().assignment().allows_new_work()),
+            (None, None) => self.queued.first().is_some_and(|next| !next.handle().assignment().allows_new_work()),
         }
     }
 
-    /// Returns whether the next call is for a half of a failed batch, and its first record is not yet suspected of
+    /// Returns whether the next call is smaller because of a failure, and its first record is not yet suspected of
     /// being poison. Such calls are throttled, because the sink may be down.
     pub(super) fn is_searching_for_poison(&self) -> bool {
-        let is_unknown = |first: &Delivery<T>| !first.is_suspect() && self.may_call(first);
-        self.is_halved && self.retry.is_none() && self.next_record().is_some_and(is_unknown)
-    }
-
-    fn next_record(&self) -> Option<&Delivery<T>> {
-        self.queued.last()?.records.deliveries.first()
+        let is_unknown = |first: &Delivery<T>| {
+            (self.is_halved || first.has_failed_alone()) && !first.is_suspect() && self.may_call(first)
+        };
+        self.retry.is_none() && self.queued.first().is_some_and(is_unknown)
     }
 
     /// Decides how to act on the handler's result, and stores that action for [`settle_call`](Self::settle_call).
     /// Returns whether at least one record succeeded.
-    pub(super) fn on_handler_result(&mut self, result: Result<HandlerResponse, impl Display>) -> bool {
-        let (deliveries, needs_whole_records) = (&self.in_flight.deliveries, sink_stores_position(&self.in_flight));
-        let can_split_at = |index: usize| {
-            !needs_whole_records || deliveries[index - 1].handle().key() != deliveries[index].handle().key()
-        };
+    pub(super) fn on_handler_result(&mut self, result: HandlerResult) -> bool {
+        let deliveries = &self.in_flight.deliveries;
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.in_flight.is_trial) {
             trials.request(if let Ok(HandlerResponse::Settle(_, trial)) = &result { *trial } else { None });
         }
@@ -414,11 +468,18 @@ impl<T> SubBatches<T> {
         let is_first = !self.is_halved && self.ordered_sink.is_none();
         let info = SubBatchInfo {
             len: deliveries.len(),
+            can_halve: deliveries.len() > 1
+                && !(sink_stores_position(&self.in_flight) && is_one_record(&self.in_flight)),
             halves_if_unavailable: result.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
             has_last_retry: deliveries.iter().any(Delivery::is_last_retry),
         };
         let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
-        let action = decide_batch_action(info, result, can_split_at);
+        self.has_failed_alone = matches!(
+            result,
+            Ok(HandlerResponse::Failed(FailureClass::Nack(nack), _)) | Err((FailureClass::Nack(nack), _))
+                if nack != Nack::Unavailable
+        );
+        let action = decide_batch_action(info, result);
         self.last_result = if action.has_rejected() {
             CallResultKind::Rejection
         } else if is_per_item {
@@ -435,19 +496,15 @@ impl<T> SubBatches<T> {
         // record, so rethrow it.
         let (Some(first), None) = (self.in_flight.deliveries.first(), &self.trials) else { resume_unwind(panic) };
         let reason = panic_reason(first, self.in_flight.deliveries.last(), panic);
-        self.on_handler_result(Ok::<_, Infallible>(HandlerResponse::Failed(
-            FailureClass::Nack(Nack::Panicked),
-            reason,
-        )));
+        self.on_handler_result(Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason)));
     }
 
     /// Records that the current call was cancelled because it took longer than `limit`, which counts as a failure of
     /// the whole call.
     pub(super) fn on_timeout(&mut self, limit: Duration) {
         let (class, reason) = timeout_failure(limit);
-        self.on_handler_result(Ok::<_, Infallible>(HandlerResponse::Failed(class, reason)));
-        let alone = if let [item] = &self.in_flight.deliveries[..] { Some(item.handle().key()) } else { None };
-        self.last_result = CallResultKind::TimedOut { alone };
+        self.on_handler_result(Ok(HandlerResponse::Failed(class, reason)));
+        self.last_result = CallResultKind::TimedOut;
     }
 
     /// Applies the pending action to the last call's sub-batch, once no other task holds a clone of it. Returns how
@@ -467,7 +524,7 @@ impl<T> SubBatches<T> {
             Ok(sub_batch) => sub_batch,
             Err(shared) => {
                 let is_within_grace = Instant::now() < until;
-                let has_timed_out = matches!(self.last_result, CallResultKind::TimedOut { .. });
+                let has_timed_out = self.last_result == CallResultKind::TimedOut;
                 let is_needed =
                     self.ordered_sink.is_some() && action.has_failed() || action.is_overloaded() || has_timed_out;
                 let is_valid = |item: &Delivery<T>| item.handle().assignment() != Assignment::Revoked;
@@ -476,6 +533,7 @@ impl<T> SubBatches<T> {
                     (self.in_flight, self.pending_action) = (shared, Some((action, until)));
                     return Some(if is_within_grace { CLONE_RECHECK_INTERVAL } else { LATE_CLONE_RECHECK_INTERVAL });
                 }
+                self.search.reset();
                 let last = shared.deliveries.last()?.handle();
                 if action.has_succeeded() {
                     self.call_start.report_success(&shared.deliveries);
@@ -488,9 +546,12 @@ impl<T> SubBatches<T> {
         };
         match action {
             _ if sub_batch.is_trial => self.end_trial(sub_batch, action.trial_outcome()),
-            BatchAction::RetryNow => self.queued.push(Buffered::new(sub_batch)),
+            BatchAction::RetryNow => {
+                self.retried_items = Some(sub_batch.len());
+                self.queued.push_front(sub_batch.deliveries);
+            }
             BatchAction::Settle(item_outcomes) => self.settle(sub_batch, item_outcomes),
-            BatchAction::Halve(first_half_len, reason) => {
+            BatchAction::Halve(reason) => {
                 if let Some(record) = sub_batch.deliveries.first() {
                     record.handle().report(StepEvent::BatchHalved);
                     if self.kind == BatchKind::Chunk {
@@ -499,10 +560,14 @@ impl<T> SubBatches<T> {
                         record.on_call_failure(&reason);
                     }
                 }
-                let second = sub_batch.split_off(first_half_len);
+                // Halving then soon sets the shards without a bad record free.
+                if self.kind == BatchKind::Chunk {
+                    sub_batch.deliveries.sort_by_key(|row| row.handle().key().shard);
+                }
                 self.is_halved = true;
                 self.poison_search.on_halved();
-                self.queued.extend([second, sub_batch].map(Buffered::new));
+                self.search_event = Some(SearchEvent::Halved(sub_batch.len()));
+                self.queued.push_front(sub_batch.deliveries);
             }
         }
         None
@@ -513,11 +578,10 @@ impl<T> SubBatches<T> {
         let next = match &self.retry {
             Some((_, Some(_))) => None,
             // Failed records that this instance will not retry do not wait: `next_step` nacks them immediately.
-            Some((failed, None)) => Some(failed).filter(|failed| failed.assignment().allows_delivery()),
-            None => self.queued.last().map(|sub_batch| &sub_batch.records),
+            Some((failed, None)) => failed.deliveries.first().filter(|_| failed.assignment().allows_delivery()),
+            None => self.queued.first(),
         };
-        next.and_then(|sub_batch| sub_batch.deliveries.first())
-            .is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().allows_new_work())
+        next.is_some_and(|first| first.handle().is_suspended() && first.handle().assignment().allows_new_work())
     }
 
     /// Settles a sub-batch, given one outcome for each item. Acknowledges the items that succeeded, nacks the items
@@ -537,8 +601,11 @@ impl<T> SubBatches<T> {
             report_batch_nack(&mut sub_batch.deliveries, reason);
         }
         let acceptance = SinkAcceptance::from_outcomes(&sub_batch, &item_outcomes);
+        self.search_event = SearchEvent::from_outcomes(&item_outcomes);
         let gets_no_probe = |first: &Delivery<T>| first.handle().settings().position_sink == PositionSink::User;
+        // The evidence accounts for one record, so it must not give up all records of a call that was not halved.
         let is_poison = self.detect_poison(&item_outcomes)
+            && is_one_record(&sub_batch)
             && (self.ordered_sink.is_some() || sub_batch.deliveries.first().is_some_and(gets_no_probe));
         let mut done = Vec::with_capacity(sub_batch.len());
         // The items that get another call here, each with a flag that is true if the item was refused and did not fail.
@@ -601,6 +668,7 @@ impl<T> SubBatches<T> {
             None => RetryLocation::Subscription,
         };
         let attempt = delivery.attempt();
+        delivery.set_failed_alone(self.has_failed_alone);
         let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
         if is_poison && may_be_poison {
             delivery.mark_suspect(self.step);
@@ -636,11 +704,9 @@ impl<T> SubBatches<T> {
         if !stay_together {
             self.acceptance = Some(acceptance);
         }
+        self.refused_items = refused.len();
         if !refused.is_empty() {
-            if let Some(mut unsent) = self.queued.pop_if(|_| self.has_unsent_remainder) {
-                refused.extend(unsent.take());
-            }
-            self.queued.push(Buffered::new(refused));
+            self.queued.push_front(refused.deliveries);
         }
         self.retry = delay.map(|delay| (failed, Some(delay)));
     }
@@ -649,14 +715,10 @@ impl<T> SubBatches<T> {
     /// `in_order` when this instance can no longer retry the failed records, so that no later batch overtakes them.
     fn nack_and_block(&mut self, failed: Batch<T>) -> SubBatchStep<T> {
         let first = failed.deliveries.first().map(|first| first.handle().key());
-        self.nack_rest(failed);
-        first.map_or(SubBatchStep::Done, SubBatchStep::BlockShard)
-    }
-
-    /// Nacks `sub_batch` and all queued sub-batches, without using an attempt.
-    fn nack_rest(&mut self, sub_batch: Batch<T>) {
-        drop(Buffered::new(sub_batch));
-        self.queued.clear();
+        let is_revoked = failed.assignment() == Assignment::Revoked;
+        drop(Buffered::new(failed));
+        self.queued = ItemQueue::default();
+        first.filter(|_| !is_revoked).map_or(SubBatchStep::Done, SubBatchStep::BlockShard)
     }
 }
 
@@ -669,7 +731,7 @@ impl<T> Drop for SubBatches<T> {
         if let Some((failed, _)) = self.retry.take() {
             failed.into_iter().for_each(Delivery::nack);
         }
-        self.queued.clear();
+        self.queued = ItemQueue::default();
         if let Ok(sub_batch) = Arc::try_unwrap(mem::take(&mut self.in_flight))
             && !thread::panicking()
         {
@@ -678,13 +740,9 @@ impl<T> Drop for SubBatches<T> {
     }
 }
 
-/// Returns the index at which to cut a sub-batch that has more than `max_items` items, or `None` if it fits or has only
-/// one record. The cut is always between two records, so the first piece exceeds `max_items` if its first record alone
-/// does.
-fn split_index<T>(sub_batch: &Batch<T>, max_items: usize) -> Option<usize> {
-    let deliveries = Some(&sub_batch.deliveries).filter(|deliveries| deliveries.len() > max_items)?;
-    let begins_record = |index: &usize| deliveries[index - 1].handle().key() != deliveries[*index].handle().key();
-    (1..=max_items).rfind(begins_record).or_else(|| (max_items + 1..deliveries.len()).find(begins_record))
+/// Returns whether all items of this sub-batch belong to the same record.
+fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {
+    sub_batch.deliveries.windows(2).all(|pair| pair[0].handle().key() == pair[1].handle().key())
 }
 
 /// Returns whether this sub-batch goes to a sink that stores its position.

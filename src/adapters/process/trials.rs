@@ -3,9 +3,10 @@
 //! In a trial, the sink writes a later record and rolls the write back. A success shows that the sink works, even
 //! though it must not store any record that comes after the failing record.
 
+use super::item_queue::ItemQueue;
 use crate::{
     adapters::batches::batch::Batch,
-    delivery::step::{Buffered, RecordKey},
+    delivery::{Delivery, step::RecordKey},
 };
 
 /// The maximum number of [`TrialStrategy::BackwardFromLast`] trials after one failure. During an outage, each trial is
@@ -34,9 +35,6 @@ pub(super) enum TrialOutcome {
     Inconclusive,
 }
 
-/// The queued sub-batches of a batch, in reverse order: the last element is next.
-type SubBatchQueue<T> = [Buffered<Batch<T>>];
-
 /// Chooses which record of a batch gets the next trial.
 #[derive(Debug, Default)]
 pub(super) struct TrialScheduler {
@@ -49,9 +47,8 @@ pub(super) struct TrialScheduler {
     refused: Vec<RecordKey>,
     /// Whether a trial is due, but no queued record is eligible for it.
     lacks_record: bool,
-    /// Where to put back the record of the running trial: the sub-batch, counted from the next sub-batch, and the index
-    /// in that sub-batch.
-    origin: (usize, usize),
+    /// The index in the queue at which to put back the record of the running trial.
+    origin: usize,
 }
 
 impl TrialScheduler {
@@ -81,31 +78,28 @@ impl TrialScheduler {
 
     /// Removes the record for the next trial from `queued`, with all its adjacent parts, and returns it as a trial
     /// batch. Returns `None` if no trial is due, no record is eligible, or the shard is leaving or suspended.
-    pub(super) fn take_next<T>(&mut self, queued: &mut SubBatchQueue<T>) -> Option<Batch<T>> {
+    pub(super) fn take_next<T>(&mut self, queued: &mut ItemQueue<T>) -> Option<Batch<T>> {
         let strategy = self.strategy.filter(|_| self.is_due)?;
-        let sub_batches = queued.iter().rev().enumerate();
-        let mut records = sub_batches.flat_map(|(depth, sub_batch)| {
-            sub_batch.records.deliveries.iter().map(move |record| (depth, record.handle()))
-        });
+        let mut records = queued.items().iter().map(Delivery::handle);
         let chosen = match strategy {
             TrialStrategy::BackwardFromLast | TrialStrategy::LastOnly => {
-                records.rfind(|(_, shard)| !self.refused.contains(&shard.key()))
+                records.rfind(|shard| !self.refused.contains(&shard.key()))
             }
             TrialStrategy::Each => {
-                records.find(|(_, shard)| self.refused_upto.is_none_or(|last| last.precedes(&shard.key())))
+                records.find(|shard| self.refused_upto.is_none_or(|last| last.precedes(&shard.key())))
             }
         };
         self.lacks_record = chosen.is_none();
-        let (depth, shard) = chosen?;
+        let shard = chosen?;
         if !shard.assignment().allows_delivery() || shard.is_suspended() {
             return None;
         }
         let key = shard.key();
-        let sub_batch = &mut queued[queued.len() - 1 - depth].records.deliveries;
-        let from = sub_batch.iter().position(|record| record.handle().key() == key)?;
-        let len = sub_batch[from..].iter().take_while(|record| record.handle().key() == key).count();
-        self.origin = (depth, from);
-        let mut trial = Batch::from_deliveries(sub_batch.drain(from..from + len).collect());
+        let items = queued.items_mut();
+        let from = items.iter().position(|record| record.handle().key() == key)?;
+        let len = items.range(from..).take_while(|record| record.handle().key() == key).count();
+        self.origin = from;
+        let mut trial = Batch::from_deliveries(items.drain(from..from + len).collect());
         trial.is_trial = true;
         Some(trial)
     }
@@ -114,7 +108,7 @@ impl TrialScheduler {
     /// due. After a trial whose record failed too, `TrialStrategy::Each` moves on to the next record, and
     /// `TrialStrategy::BackwardFromLast` tries another record, up to `MAX_TRIALS_PER_FAILURE` trials in total. Any
     /// other outcome ends the round.
-    pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut SubBatchQueue<T>) {
+    pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut ItemQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
         let refused = if outcome == TrialOutcome::RecordFailed { key } else { None };
         self.is_due = match (self.strategy, refused) {
@@ -128,7 +122,9 @@ impl TrialScheduler {
             }
             _ => false,
         };
-        let (depth, index) = self.origin;
-        queued[queued.len() - 1 - depth].records.deliveries.splice(index..index, trial);
+        let items = queued.items_mut();
+        let mut later = items.split_off(self.origin.min(items.len()));
+        items.extend(trial);
+        items.append(&mut later);
     }
 }

@@ -88,6 +88,11 @@ impl OverloadBackoff {
         lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
     }
 
+    /// Returns when the first refusal occurred.
+    pub(crate) fn since(&self) -> Instant {
+        self.since
+    }
+
     /// Returns `true` if `record` is from the same shard as the record at which the refusals started.
     pub(crate) fn is_for_shard(&self, record: &ShardHandle) -> bool {
         self.shard.shares_shard(record)

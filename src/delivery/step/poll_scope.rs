@@ -9,12 +9,14 @@
 //! | upstream | polling step | An idle subscription holds leases, but yields no delivery to identify it (B9, L9). |
 //! | upstream | hold-back, stopped shards | A step requests that no new work starts. See [`HoldBack`]. |
 //! | upstream | linger | A step holds records intentionally, which is not a stall (L10). |
+//! | upstream | key order | A keyed step needs the records of each partition key in order (A16). |
 //! | downstream | subscriptions | Each registers with the nearest polling step, which forwards it downstream. |
 //! | downstream | wakers | Streams that have held back are woken once the step has capacity. |
 //! | downstream | flush | No more items will arrive until the items already yielded are settled. |
 
 use std::{
     cell::{Cell, RefCell},
+    num::NonZeroUsize,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -49,10 +51,12 @@ struct PollScope {
     stopped_lists: u32,
     /// The total time for which these steps intentionally hold items.
     linger: Duration,
+    /// The `max_waiting` of the nearest step, if that needs the records of each partition key in order.
+    key_order: Option<NonZeroUsize>,
 }
 
 impl PollScope {
-    const EMPTY: Self = Self { is_held_back: false, stopped_lists: 0, linger: Duration::ZERO };
+    const EMPTY: Self = Self { is_held_back: false, stopped_lists: 0, linger: Duration::ZERO, key_order: None };
 }
 
 /// The parts of the poll scope that need heap allocation.
@@ -280,6 +284,21 @@ pub(crate) fn linger(wait: Duration) -> impl Drop {
 #[inline]
 pub(crate) fn total_linger() -> Duration {
     SCOPE.get().linger
+}
+
+/// Asks the upstream steps to keep the order of each partition key, with up to `max_waiting` items waiting for their
+/// key, until the returned guard is dropped. `None` withdraws the request of a downstream step.
+#[inline]
+pub(crate) fn request_key_order(max_waiting: Option<NonZeroUsize>) -> impl Drop {
+    let outer = SCOPE.get();
+    SCOPE.set(PollScope { key_order: max_waiting, ..outer });
+    RestoreOnDrop(move || SCOPE.set(outer))
+}
+
+/// Returns the `max_waiting` of a downstream step that has [asked](request_key_order) for the order of each key.
+#[inline]
+pub(crate) fn requested_key_order() -> Option<NonZeroUsize> {
+    SCOPE.get().key_order
 }
 
 /// Requests that the downstream steps yield the items that they hold.

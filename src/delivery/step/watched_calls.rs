@@ -7,26 +7,29 @@ use crate::{
     state::{context::SubscriptionContext, shard::Shard, watchdog::chunk_calls::CallLimit},
 };
 
-/// A guard that exists while a step runs calls without a timeout for a shard.
+/// A guard that exists while a step runs calls for a shard, for which the user has set no timeout.
 #[derive(Debug)]
-pub(crate) struct WatchedCalls(Arc<Shard>);
+pub(crate) struct WatchedCalls {
+    shard: Arc<Shard>,
+    has_default_timeout: bool,
+}
 
 impl WatchedCalls {
-    pub(crate) fn new(shard: &ShardHandle) -> Self {
-        shard.state.calls.on_step_started();
-        Self(Arc::clone(&shard.state))
+    pub(crate) fn new(shard: &ShardHandle, has_default_timeout: bool) -> Self {
+        shard.state.calls.on_step_started(has_default_timeout);
+        Self { shard: Arc::clone(&shard.state), has_default_timeout }
     }
 
     /// Records that a call has ended, which shows the watchdog that the shard's calls are making progress.
     #[inline]
     pub(crate) fn on_call_end(&self) {
-        self.0.calls.on_call_ended();
+        self.shard.calls.on_call_ended();
     }
 }
 
 impl Drop for WatchedCalls {
     fn drop(&mut self) {
-        self.0.calls.on_step_ended();
+        self.shard.calls.on_step_ended(self.has_default_timeout);
     }
 }
 

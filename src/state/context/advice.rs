@@ -215,7 +215,7 @@ impl SubscriptionContext {
     pub(crate) fn warn_of_overtaken_record(&self, shard: &ShardId, sequence_number: &SequenceNumber) {
         log_once!(
             self.overtaken => warn, %shard, %sequence_number,
-            "a record was overtaken before the step that keeps order: an earlier step, such as `map_retrying` or \
+            "a record was overtaken before the step that keeps order: an earlier step, such as \
              `buffer_unordered`, reorders or nacks records. Put `resequence()` between the two (logged once)"
         );
     }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::{
+    config::timing::{MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
     state::{
         lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
         progress::{stage::ResequenceStage, tracker::AckedRecord},
@@ -62,6 +63,12 @@ impl PipelineState {
     /// Returns the highest resequencing stage that any delivery has reached.
     pub(crate) fn reached_stage(&self) -> ResequenceStage {
         ResequenceStage(self.last_stage.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of records to which the probes of an inferred outage grow.
+    #[inline]
+    pub(crate) fn max_probe_records(&self) -> usize {
+        if self.ends_in_process_chunks.load(Ordering::Relaxed) { MAX_CHUNK_PROBE_RECORDS } else { MAX_PROBE_RECORDS }
     }
 
     /// Returns whether the last step guarantees that its dead letters are written, so that a drain waits for them (A7).

@@ -454,8 +454,8 @@ impl Breaker {
 
     /// Returns which records the stream may deliver now: all while the breaker is closed, and otherwise only probes.
     /// Starts the next probe if it is due.
-    pub(super) fn delivery_filter(&mut self, now: Instant) -> DeliveryFilter {
-        self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(self.clock, now))
+    pub(super) fn delivery_filter(&mut self, max_probe: usize, now: Instant) -> DeliveryFilter {
+        self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(self.clock, max_probe, now))
     }
 
     /// Records that the stream delivered a record as part of the current probe.
@@ -533,7 +533,7 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             let excuse = breaker.on_failure(attempt, &mut history, &NackReason::Nacked, now);
             assert_eq!(
-                (excuse.is_none(), breaker.delivery_filter(now) != DeliveryFilter::ALL),
+                (excuse.is_none(), breaker.delivery_filter(1, now) != DeliveryFilter::ALL),
                 (counts, is_open),
                 "{row:?}"
             );

@@ -12,7 +12,7 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF, MAX_PROBE_RECORDS},
+    config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF},
     state::failures::evidence::FailureTick,
 };
 
@@ -81,11 +81,12 @@ impl OutageProbes {
     /// if it is due.
     ///
     /// In an outage that a handler declared with `unavailable`, every fourth probe uses new records, and the others use
-    /// redeliveries. In an outage that was inferred from failures, the two kinds alternate.
-    pub(super) fn delivery_filter(&mut self, clock: FailureTick, now: Instant) -> DeliveryFilter {
+    /// redeliveries. In an outage that was inferred from failures, the two kinds alternate, and a probe grows to
+    /// `max_size` records.
+    pub(super) fn delivery_filter(&mut self, clock: FailureTick, max_size: usize, now: Instant) -> DeliveryFilter {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {
-            self.start_next(if is_declared { 1 } else { MAX_PROBE_RECORDS }, now);
+            self.start_next(if is_declared { 1 } else { max_size }, now);
             self.start_tick = Some(clock);
         }
         let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
@@ -125,6 +126,7 @@ impl OutageProbes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::timing::MAX_PROBE_RECORDS;
 
     /// The sizes of the first probes, and the pauses before them. If each fails, `verdict` says whether as declared.
     fn probes(seed: u64, verdict: Option<bool>) -> (Vec<usize>, Vec<Duration>) {
@@ -132,11 +134,11 @@ mod tests {
         let mut probes = OutageProbes::new(seed, now);
         probes.on_failure(true, now);
         let probe = |_| {
-            let pause = probes.delivery_filter(FailureTick(1), now).next_probe_at.unwrap() - now;
+            let pause = probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).next_probe_at.unwrap() - now;
             now += pause;
             let mut size = 0;
-            while probes.delivery_filter(FailureTick(1), now).allows_new
-                || probes.delivery_filter(FailureTick(1), now).allows_redeliveries
+            while probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).allows_new
+                || probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).allows_redeliveries
             {
                 probes.on_delivered();
                 size += 1;

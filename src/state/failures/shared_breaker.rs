@@ -118,8 +118,8 @@ impl SharedBreaker {
     /// Returns which records the stream may deliver now. Takes the lock only if a failure is awaiting a success, since
     /// the breaker is otherwise closed.
     #[inline]
-    pub(crate) fn delivery_filter(&self, now: Instant) -> DeliveryFilter {
-        if self.awaits_success() { lock(&self.breaker).delivery_filter(now) } else { DeliveryFilter::ALL }
+    pub(crate) fn delivery_filter(&self, max_probe: usize, now: Instant) -> DeliveryFilter {
+        if self.awaits_success() { lock(&self.breaker).delivery_filter(max_probe, now) } else { DeliveryFilter::ALL }
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -21,10 +21,6 @@ impl ResequenceStage {
     pub(crate) fn next(self) -> Self {
         Self(self.0.saturating_add(1).min(u8::MAX - 1))
     }
-
-    pub(crate) fn previous(self) -> Self {
-        Self(self.0.saturating_sub(1))
-    }
 }
 
 /// Identifies the user function of a step. A success of one function is no evidence that another function works (B3).

@@ -41,6 +41,8 @@ pub(crate) struct NackedRecord {
     /// The number of times that the record has been delivered.
     pub(crate) attempts: u32,
     pub(crate) history: Option<FailureHistory>,
+    /// Whether halving has singled the record out, so that its next attempt gets a call of its own (A8).
+    pub(crate) has_failed_alone: bool,
     pub(crate) is_rejected: bool,
     /// Whether the sink has accepted most parts of the record, which is then no sign of a run of rejections (A13).
     pub(crate) is_mostly_written: bool,

@@ -132,9 +132,12 @@ impl Shard {
     /// Reports to the watchdog that the adapter `waiter` cannot continue until `record` has arrived or is settled.
     ///
     /// The wait counts as blocking only if the shard can deliver nothing more, and no pause, outage or overload
-    /// explains it.
+    /// explains it. Nor does it count during a call with a default timeout, which is longer than `patience`.
     pub(crate) fn report_wait(&self, record: &BlockingRecord, waiter: WaitingAdapter, now: Instant) {
-        let is_exempt = self.is_paused() || self.context.breaker.is_open() || self.is_sink_overloaded(now);
+        let is_exempt = self.is_paused()
+            || self.context.breaker.is_open()
+            || self.is_sink_overloaded(now)
+            || self.calls.has_timed_call();
         self.with_lock(|inner| {
             let is_exhausted = inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted);
             let is_stopped = is_exhausted || !self.is_within_bounds(&inner.tracker);

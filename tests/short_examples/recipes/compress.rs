@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use kinesis_stream::{Bytes, prelude::*};
 use tokio::task::spawn_blocking;
 
@@ -15,5 +17,5 @@ async fn upload_all(
         let file = spawn_blocking(move || compress(&payloads)).await?;
         bucket.upload(file).await
     });
-    uploads.await
+    uploads.timeout(Duration::from_secs(60)).await
 }

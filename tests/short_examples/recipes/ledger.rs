@@ -1,4 +1,5 @@
 use kinesis_stream::{payload, prelude::*};
+use tokio::time::{Duration, timeout};
 
 #[derive(serde::Deserialize)]
 struct Entry {
@@ -14,12 +15,13 @@ trait Ledger {
 
 async fn book_all(entries: Subscription, ledger: &impl Ledger) -> Result<(), KinesisError> {
     let account = |entry: &Delivery<Entry>| entry.payload().account.clone();
-    let check_one = async |entry: Delivery<Entry>| match ledger.check(entry.payload()).await {
-        Ok(()) => Ok(Some(entry)),
-        Err(error) => {
-            entry.nack_because(error); // Later entries of this account wait for the retry.
-            Ok(None)
+    let check_one = async |entry: Delivery<Entry>| {
+        match timeout(Duration::from_secs(5), ledger.check(entry.payload())).await {
+            Ok(Ok(())) => return Ok(Some(entry)),
+            Ok(Err(error)) => entry.nack_because(error), // Later entries of this account wait for the retry.
+            Err(elapsed) => entry.nack_because(elapsed),
         }
+        Ok(None)
     };
     let checked = entries.decode_each(payload::json).buffer_by(16, account, check_one);
     let work = checked.try_filter_map(future::ok).batches(500)?.process(4, async |batch| {
@@ -31,5 +33,5 @@ async fn book_all(entries: Subscription, ledger: &impl Ledger) -> Result<(), Kin
         }
         std::io::Result::Ok(failures)
     });
-    work.in_order().await
+    work.in_order().timeout(Duration::from_secs(30)).await
 }

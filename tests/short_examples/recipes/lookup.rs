@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use kinesis_stream::prelude::*;
 
 trait Atlas {
@@ -5,5 +7,5 @@ trait Atlas {
 }
 
 fn located(quakes: Subscription, atlas: &impl Atlas) -> impl Stream<Item = Result<Delivery<String>, KinesisError>> {
-    quakes.map_retrying(64, async move |quake| atlas.locate(quake.payload()).await)
+    quakes.map_retrying(64, async move |quake| atlas.locate(quake.payload()).await).timeout(Duration::from_secs(5))
 }

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use kinesis_stream::prelude::*;
 
 trait Table {
@@ -12,5 +14,6 @@ async fn load(logs: Subscription, table: &impl Table) -> Result<(), KinesisError
         .max_weight(1 << 20, |line| line.payload().len())
         .group_by(100, |line| line.partition_key().map(String::from))
         .process(8, async |batch| table.insert(&batch).await)
+        .timeout(Duration::from_secs(30))
         .await
 }

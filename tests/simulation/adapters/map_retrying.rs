@@ -119,7 +119,7 @@ async fn a_backfill_waits_for_a_lookup_that_runs_into_its_timeout() {
         Ok::<_, Infallible>(item.payload().clone())
     };
     let items = items(harness.instance("me").subscribe(horizon().stop_at_tip()).await).map_retrying(64, look_up);
-    let process = items.batches(100).unwrap().process(8, |batch| {
+    let process = items.timeout(seconds(5)).batches(100).unwrap().process(8, |batch| {
         rows.extend(batch.payloads().cloned());
         ready(Ok::<_, Infallible>(()))
     });

@@ -18,6 +18,7 @@ use crate::{
 
 mod answers;
 mod endings;
+mod pace;
 mod shards;
 
 const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -25,6 +26,8 @@ const SHARDS: [&str; 4] = ["a", "b", "c", "d"];
 /// What the sink does with a call.
 enum Answer {
     Write,
+    /// Writes at most so many rows, and refuses the others as overloaded.
+    WriteFirst(usize),
     Fail(anyhow::Error),
     Hang,
 }
@@ -76,6 +79,7 @@ impl<'a> Table<'a> {
         sleep(millis(10)).await;
         match (self.answer)(rows) {
             Answer::Write => {}
+            Answer::WriteFirst(_) => unreachable!("this table writes all rows or none"),
             Answer::Fail(error) => return Err(error),
             Answer::Hang => std::future::pending().await,
         }

@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeSet, sync::Mutex};
 
-use futures::{FutureExt, future::join};
+use futures::FutureExt;
 use tokio::time::sleep;
 
-use super::steps::{EACH_ONCE, Item, Transactions, index, into_table, items, run_for, tally, to_end, write};
+use super::steps::{EACH_ONCE, Item, Transactions, index, items, run_for, split, tally, to_end, write};
 use crate::{
     DeliveryStreamExt, FailureKind, KinesisError, MemoryLeaseStore, Subscription,
     database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
+            harness::{Harness, horizon, millis, range, reliable, seconds},
             script::Rule,
             scripted_service::ServiceOp,
         },
@@ -233,14 +233,15 @@ async fn a_dead_letter_becomes_no_row_after_a_stop_or_a_kill_that_loses_the_leas
 
 // Z4
 #[tokio::test(start_paused = true)]
-async fn a_bare_process_behind_resume_from_says_once_what_to_use() {
-    let (logs, sinks) = (CapturedLogs::new(), [Sink::default(), Sink::default()]);
-    let records = async |sink: &Sink| {
-        let harness = Harness::new(&["a", "b"]);
-        _ = ["a", "b"].map(|shard| harness.kinesis.put(shard, 100));
-        items(harness.instance("me").subscribe(sink.resumes(horizon())).await)
-    };
-    let bare = records(&sinks[0]).await.batches(10).unwrap().process(8, |batch| write(&sinks[0], &batch));
-    run_for(10, join(bare, into_table(records(&sinks[1]).await, 10, &sinks[1]))).await;
-    assert_eq!((sinks[0].rows().len(), logs.with("use `DatabaseSink`").len()), (200, 1));
+async fn process_has_exact_positions_under_resume_from_even_without_in_order() {
+    let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+    harness.kinesis.put("a", 100);
+    let records = items(harness.instance("me").subscribe(sink.resumes(horizon())).await);
+    // Batches of ten would otherwise end within a record, which a restart would then repeat.
+    let process = split(records, 3).batches(10).unwrap().process(8, |batch| {
+        assert_eq!(batch.sink_positions(), [batch.deliveries()[batch.len() - 1].unchecked_position()]);
+        write(&sink, &batch)
+    });
+    run_for(10, process).await;
+    assert_eq!(sink.rows().len(), 300);
 }

@@ -231,7 +231,7 @@ async fn a_lookup_that_hangs_for_a_few_records_costs_no_dead_letter() {
         }
         Ok::<_, Infallible>(())
     });
-    to_end(found.handle(8, async |_| Ok::<_, Infallible>(()))).await.unwrap();
+    to_end(found.timeout(seconds(5)).handle(8, async |_| Ok::<_, Infallible>(()))).await.unwrap();
     assert_eq!(dead(&harness).len(), 0);
 }
 

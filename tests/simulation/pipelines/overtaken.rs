@@ -3,9 +3,9 @@
 use std::{convert::Infallible, future::ready};
 
 use futures::{StreamExt, TryStreamExt};
-use tokio::time::sleep;
+use tokio::time::{Duration, sleep};
 
-use super::steps::{Item, Items, index, items, nack_once, split, to_end};
+use super::steps::{Item, Items, index, items, look_up, nack_once, split, to_end};
 use crate::{
     DeliveryStreamExt,
     simulation::model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
@@ -19,8 +19,12 @@ async fn backlog(harness: &Harness) -> Items {
 }
 
 /// The lookup of one record in 50 is slow, the first time that of `a7`.
+fn lookup_time(item: &Item) -> Duration {
+    millis(if index(item) % 50 == 7 { 300 } else { 10 })
+}
+
 async fn find(item: &Item) -> Result<String, Infallible> {
-    sleep(millis(if index(item) % 50 == 7 { 300 } else { 10 })).await;
+    sleep(lookup_time(item)).await;
     Ok(item.payload().clone())
 }
 
@@ -34,7 +38,7 @@ async fn a_lookup_that_reorders_is_warned_of_once_at_the_first_record_that_was_o
     let logs = CapturedLogs::new();
     for (round, sink) in ["in_key_order", "buffer_by_key", "buffer_by_shard", "in_order"].into_iter().enumerate() {
         let harness = Harness::new(&["a"]);
-        let found = backlog(&harness).await.map_retrying(32, find);
+        let found = look_up(backlog(&harness).await, 32, lookup_time);
         let ack = |item: Item| {
             item.ack();
             ready(Ok(()))
@@ -65,11 +69,12 @@ async fn a_record_that_an_earlier_step_has_nacked_is_overtaken_too() {
 #[tokio::test(start_paused = true)]
 async fn steps_that_keep_the_order_of_each_key_get_no_warning() {
     let logs = CapturedLogs::new();
-    for step in ["none", "resequence", "buffer_by_key", "split"] {
+    for step in ["none", "map_retrying", "resequence", "buffer_by_key", "split"] {
         let harness = Harness::new(&["a"]);
         let items = backlog(&harness).await;
         let items = match step {
             "none" => items,
+            "map_retrying" => items.map_retrying(32, find).boxed(),
             "resequence" => items.map_retrying(32, find).resequence().boxed(),
             "buffer_by_key" => {
                 items.buffer_by_key(32, async |item| Ok(find(&item).await.map(|_| item).unwrap())).boxed()

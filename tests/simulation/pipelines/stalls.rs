@@ -336,14 +336,14 @@ async fn a_reason_has_the_causes_of_its_error_in_the_log_and_in_the_dead_letter(
 async fn attempts_that_fail_before_a_success_are_logged_once_and_then_counted() {
     let (harness, logs, mut calls) = (Harness::new(&["a"]), CapturedLogs::new(), 0);
     let (items, stats) = subscribe(&harness, &["a"], 100, horizon()).await;
-    // Each batch fails once, and then both halves succeed, so that no record is ever nacked.
+    // Every second batch fails once, and then both halves succeed, so that no record is ever nacked.
     let process = items.batches(10).unwrap().process(1, |_| {
         calls += 1;
-        ready(if calls % 3 == 1 { Err("deadlock") } else { Ok(()) })
+        ready(if calls % 4 == 1 { Err("deadlock") } else { Ok(()) })
     });
     assert!(during(process, health_for(40, &stats)).await.iter().all(|health| health == "ok"));
     assert_one_line(&logs, "an attempt failed", &["shard=a", "deadlock"]);
-    assert_eq!(logs.with("an attempt failed (9 more)").len(), 1);
+    assert_eq!(logs.with("an attempt failed (4 more)").len(), 1);
 }
 
 // L10, B2

@@ -17,6 +17,8 @@
 //! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
 //! 9. `process_chunks` runs one call at a time, and only for rows whose lease it holds. No position of a chunk passes
 //!    a row that the sink lacks ([`chunk_sinks`]).
+//! 10. Under one lease, the library's endings write in the order that the program has asked for: that of the shard
+//!     behind a resequencer, and that of each key behind `map_retrying`.
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -89,6 +91,13 @@ fn any_relay_keeps_the_order_of_each_key() {
 #[test]
 fn any_pipeline_before_process_chunks_keeps_the_guarantees() {
     let failures: Vec<String> = sampled(10, seeds(200)).filter_map(|seed| failure(seed, Plan::draw_chunks)).collect();
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+// A12, A16, B17
+#[test]
+fn any_ending_keeps_the_order_that_the_program_has_asked_for() {
+    let failures: Vec<String> = sampled(10, seeds(200)).filter_map(|seed| failure(seed, Plan::draw_ordered)).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }
 

@@ -152,6 +152,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             _counted: shard.returned_bytes.track(&record),
             record,
             attempts: 1,
+            has_failed_alone: false,
             is_rejected: false,
             reason: NackReason::Nacked,
             dead_letter_error: None,

@@ -46,7 +46,10 @@ pub(super) async fn with_positions(world: &Arc<World>, flow: Flow, chunking: Chu
                 return refuse_whole(world, &chunk);
             }
             match write_chunk(world, &chunk).await {
-                Ok(()) => Ok(BatchFailures::none()),
+                Ok(()) => {
+                    world.oracle().check_requested_order(&*chunk);
+                    Ok(BatchFailures::none())
+                }
                 Err(failure) => answer(world, &chunk, failure),
             }
         }

@@ -8,10 +8,10 @@ use std::{
 };
 
 use super::{
-    item::{Item, RecordId},
-    plan::{Plan, Step, Weather},
+    item::{Item, Payload, RecordId, generation},
+    plan::{Order, Plan, Step, Weather},
 };
-use crate::{TooOld, simulation::model::clock::Clock};
+use crate::{Delivery, TooOld, simulation::model::clock::Clock};
 
 /// The `max_age` of a run that has one, in milliseconds.
 pub(super) const MAX_AGE: u64 = 20_000;
@@ -52,6 +52,8 @@ pub(super) struct Oracle {
     last: BTreeMap<(usize, u64), Item>,
     /// The latest row of each shard and key of a relay.
     latest_of_key: BTreeMap<(usize, u64, u64), Item>,
+    /// What an ending has written under each lease, for each key if it keeps only the order of keys.
+    written_in_order: BTreeMap<((usize, u64), Option<String>), BTreeSet<Item>>,
     /// The streams that a seek may have moved back.
     sought: BTreeSet<usize>,
     violation: Option<String>,
@@ -79,6 +81,7 @@ impl Oracle {
             rows,
             last,
             latest_of_key: BTreeMap::new(),
+            written_in_order: BTreeMap::new(),
             sought,
             violation: None,
             log: Vec::new(),
@@ -135,6 +138,24 @@ impl Oracle {
         self.latest_of_key.insert(key, latest);
         if is_first_copy && latest > item {
             self.violate(format!("overtaken: the first copy of {item:?} follows {latest:?} of its key"));
+        }
+    }
+
+    /// Checks that these rows, which an ending has just written, have overtaken none of the same lease.
+    pub(super) fn check_requested_order<'a>(&mut self, rows: impl IntoIterator<Item = &'a Delivery<Payload>>) {
+        let Some(order) = self.plan.requested_order() else { return };
+        for row in rows.into_iter().filter(|row| !row.is_probe()) {
+            let key = match (order, row.partition_key()) {
+                (Order::Shard, _) => None,
+                (Order::Key, Some(key)) => Some(key.to_owned()),
+                (Order::Key, None) => continue,
+            };
+            let (item, written) =
+                (row.payload().item, self.written_in_order.entry((generation(row), key)).or_default());
+            let is_new = written.insert(item);
+            if let Some(later) = written.last().copied().filter(|last| is_new && *last != item) {
+                self.violate(format!("disorder: {item:?} is written after {later:?}"));
+            }
         }
     }
 

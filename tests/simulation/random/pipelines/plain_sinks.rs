@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    item::{Flow, Item, MOST_STEPS, Payload, items},
+    item::{Flow, Item, MOST_STEPS, Payload, generation, items},
     oracle::Place,
     plan::{Batching, Folding, Setting, Weather},
     position_sinks::folds,
@@ -97,7 +97,7 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
                 world.oracle().blame(&items([delivery]));
                 Err(HandlerError::reject(failure).into())
             }
-            written => Ok(written?),
+            written => Ok(written.map(|()| world.oracle().check_requested_order([delivery]))?),
         }
     };
     let mut handled = flow.handle(n, write);
@@ -181,23 +181,28 @@ pub(super) async fn write_some(
     if admitted == 0 {
         return if world.below(2) == 0 { Ok(failures) } else { Err(world.overloaded().into()) };
     }
+    // A handler that wants to keep the order has to fail the later rows of a shard too (A8).
+    let (keeps_order, mut failed_shards) = (world.plan.requested_order().is_some(), BTreeSet::new());
     for (at, delivery) in batch.iter().enumerate().take(admitted) {
         // Most parts that were refused are refused again, so that they still wait when their shard leaves.
         let is_stubborn = delivery.is_part() && delivery.attempt() > 1 && world.below(8) > 0;
         if world.fails(100) {
             failures.reject(at, Failure::Refused);
-        } else if world.fails(if is_stubborn { 1 } else { 12 }) {
+        } else if failed_shards.contains(&generation(delivery)) || world.fails(if is_stubborn { 1 } else { 12 }) {
+            failed_shards.extend(keeps_order.then(|| generation(delivery)));
             failures.retry(at, Failure::Refused);
         } else {
-            taken.push((delivery.epoch(), delivery.payload().item));
+            taken.push(delivery);
             continue;
         }
         world.oracle().blame(&items([delivery]));
     }
-    if let Err(failure) = world.insert(Place::Sink, taken.iter().map(|(_, item)| *item).collect()).await {
+    if let Err(failure) = world.insert(Place::Sink, items(taken.iter().copied())).await {
         return answer(&world, &batch, failure);
     }
-    for (epoch, item) in taken.into_iter().filter(|_| !batch.iter().any(Delivery::is_probe)) {
+    world.oracle().check_requested_order(taken.iter().copied());
+    for delivery in taken.into_iter().filter(|delivery| !delivery.is_probe()) {
+        let (epoch, item) = (delivery.epoch(), delivery.payload().item);
         if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.has_had_an_outage() {
             world.oracle().violate(format!("retried: {item:?} comes again, although only another part failed"));
         }

@@ -78,6 +78,13 @@ pub(super) enum Obstruction {
     Sink { failure: Failure, is_alone: bool },
 }
 
+/// The order that an ending has to keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Order {
+    Shard,
+    Key,
+}
+
 /// Which function fails the records that always fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BadRecordSite {
@@ -337,6 +344,69 @@ impl Plan {
         }
     }
 
+    /// Draws a pipeline whose ending has to keep an order.
+    pub(super) fn draw_ordered(rng: &mut Rng) -> Self {
+        loop {
+            let plan = Self::draw(rng);
+            if plan.requested_order().is_some() {
+                return plan;
+            }
+        }
+    }
+
+    /// The order in which `handle`, `process` or `process_chunks` has to write, given the steps before it.
+    pub(super) fn requested_order(&self) -> Option<Order> {
+        use Step::{Buffered, Channel, ChunksTimeout, Filter, Resequence, Retrying, Split};
+        // A second sink can bring a record back, and an obstruction or a panic can nack one between two steps.
+        let has_second_sink = self.any(|step| matches!(step, Step::Tee(_) | Step::TeeToSet(_)));
+        let keeps_order = |step: &Step| match step {
+            Split(_) | Filter => self.panics.is_none(),
+            _ => matches!(step, Buffered { .. } | ChunksTimeout(_) | Channel(_)),
+        };
+        let resequencer = self.steps.iter().rposition(|step| *step == Resequence);
+        let first = resequencer.map_or(0, |at| at + 1);
+        let is_obstructed = matches!(
+            self.obstruction,
+            Some(Obstruction::Fails { at, .. } | Obstruction::Holds { at, .. }) if at >= first
+        );
+        if has_second_sink || is_obstructed {
+            return None;
+        }
+        let later = &self.steps[first..];
+        let is_resequenced = resequencer.is_some() && later.iter().all(keeps_order);
+        let has_lookups = later.iter().any(|step| matches!(step, Retrying { .. }))
+            && later.iter().all(|step| keeps_order(step) || matches!(step, Retrying { .. }))
+            && !self.has(Setting::RefuseAggregates);
+        match self.sink {
+            Sink::Handle { in_key_order: true, .. } => (is_resequenced || has_lookups).then_some(Order::Key),
+            Sink::Process { batching, .. } if batching.group_by.is_some() => None,
+            Sink::Process { batching, .. } if batching.max_weight.is_some() && self.panics.is_some() => None,
+            Sink::Handle { n: 1, .. } | Sink::Process { .. } | Sink::ProcessChunks(_) | Sink::ChunkPositions(_) => {
+                is_resequenced.then_some(Order::Shard)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a keyed step follows a `map_retrying` that cannot keep its order, which is refused (A16).
+    fn loses_key_order(&self) -> bool {
+        // Whether the items have passed `map_retrying` since the last resequencer, and a channel since then.
+        let (mut is_shuffled, mut is_out_of_reach) = (false, false);
+        for step in &self.steps {
+            match step {
+                Step::Resequence | Step::BufferBy { queue: Queue::Shard, .. } => {
+                    (is_shuffled, is_out_of_reach) = (false, false);
+                }
+                Step::Retrying { .. } => is_shuffled = true,
+                Step::Channel(_) => is_out_of_reach |= is_shuffled,
+                Step::BufferBy { queue: Queue::Item, .. } if is_shuffled => return true,
+                Step::BufferBy { .. } if is_out_of_reach => return true,
+                _ => {}
+            }
+        }
+        is_out_of_reach && matches!(self.sink, Sink::Handle { in_key_order: true, .. })
+    }
+
     /// The sink, if it is a relay that gets the first attempts of each shard in their order.
     pub(super) fn ordered_relay(&self) -> Option<Relaying> {
         use Step::{BufferBy, Buffered, Channel, ChunksTimeout, Filter, Resequence, Split, Tee};
@@ -380,7 +450,7 @@ impl Plan {
             });
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
-        fits_sink && has_range && !(self.has(Setting::AckOnDrop) && drops)
+        fits_sink && has_range && !self.loses_key_order() && !(self.has(Setting::AckOnDrop) && drops)
     }
 
     /// Whether the sink keeps the lookups that it drops from acknowledging (B15).

@@ -207,6 +207,7 @@ async fn a_rejection_is_halved_down_to_its_record_and_needs_no_max_attempts() {
         run(&harness, horizon().dead_letter("dead"), step, &|rows| std::future::ready(insert(rows)).boxed()).await;
         assert_eq!((dead(&harness), *lock(&stored)), (["a7", "b7", "c7", "d7"].map(String::from).into(), 2_396));
         let letter = harness.kinesis.written().remove(0);
-        assert_eq!(DeadLetter::parse(&letter.key, letter.data).unwrap().reason(), "rejected: no place");
+        let reason = if let Step::Database(_) = step { "rejected: no place" } else { "no place" };
+        assert_eq!(DeadLetter::parse(&letter.key, letter.data).unwrap().reason(), reason);
     }
 }
