@@ -94,15 +94,13 @@ impl BatchOverload {
         limit: &mut SizeLimit,
         now: Instant,
     ) -> Option<OverloadDelay> {
-        // A pace sets the size itself, and each test of a limit would use up what the sink allows.
-        if capacity.pacer.items_per_turn().is_some() {
-            *limit = SizeLimit::None;
-        }
         match acceptance {
             SinkAcceptance::Unknown => self.overload = None,
             SinkAcceptance::All { sent } => {
                 limit.on_written(sent);
-                if let Some(refused) = self.size.replaced_call().filter(|refused| sent < *refused) {
+                // Under a pace, the smaller call has followed a gap, which may be why it has succeeded.
+                let is_paced = capacity.pacer.items_per_turn().is_some();
+                if let Some(refused) = self.size.replaced_call().filter(|refused| sent < *refused && !is_paced) {
                     limit.on_failed(refused);
                     limit.on_too_large(refused, sent);
                 }
