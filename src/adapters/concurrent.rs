@@ -144,7 +144,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     }
 
     /// Records that the caller enforces a timeout of its own choice. That says nothing about how long a future should
-    /// take, so it neither prolongs a drain nor keeps the watchdog from reporting a hang.
+    /// take, so it does not prolong a drain.
     pub(super) fn set_default_timeout(&mut self) {
         self.input.drain_policy.call_timeout = Some(Duration::ZERO);
         self.slots.timeout = TimeoutKind::Default;

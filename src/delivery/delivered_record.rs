@@ -42,6 +42,7 @@ use crate::{
 
 /// A delivered record, with the state that is needed to settle it. The acker boxes it, because a delivery is moved at
 /// every step of a pipeline.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
 pub(super) struct DeliveredRecord {
     pub(super) handle: ShardHandle,
     pub(super) attempts: u32,

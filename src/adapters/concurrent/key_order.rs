@@ -124,9 +124,9 @@ impl<T> KeyOrder<T> {
         if is_refused {
             delivery.handle().fail(KinesisError::invalid(
                 "pipeline",
-                "`map_retrying` cannot keep the order that a later step needs, because that step is `buffer_by` or \
-                 lies behind a channel. Call the function of `map_retrying` in that step instead, or put \
-                 `resequence()` after `map_retrying`",
+                "`map_retrying` cannot keep the order that a later step needs, because that step is `buffer_by`, or \
+                 has not polled it from the start, as behind a channel. Call the function of `map_retrying` in that \
+                 step instead, or put `resequence()` after `map_retrying`",
             ));
         }
         is_refused

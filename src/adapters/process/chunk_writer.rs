@@ -80,8 +80,6 @@ pub(super) struct ChunkWriter<T, F, Fut: Future> {
     parked: VecDeque<WaitingChunk<T>>,
     /// The probes, and the rows that have failed alone and are back for their next attempt.
     lone_rows: ItemQueue<T>,
-    /// The end of the last delay that the halving throttle has imposed on `lone_rows`.
-    lone_rows_wait_until: Option<Instant>,
     /// Whether `lone_rows` have had a turn more recently than a parked chunk.
     was_lone_turn: bool,
     turns: Turns,
@@ -105,7 +103,6 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             state: WriterState::Idle,
             parked: VecDeque::new(),
             lone_rows: ItemQueue::default(),
-            lone_rows_wait_until: None,
             was_lone_turn: false,
             turns: Turns::default(),
             last_failure: None,
@@ -147,7 +144,9 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     fn has_room(&self) -> bool {
         let rows: usize = self.active_chunks().skip(1).map(|chunk| chunk.sub_batches.queued().items().len()).sum();
         let refused = self.active_chunks().filter(|chunk| chunk.progress.kind == ChunkKind::Refused).count();
-        rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS
+        let awaits_search =
+            self.turns.awaits_search() && self.active_chunks().any(|chunk| chunk.progress.kind == ChunkKind::Failed);
+        rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS && !awaits_search
     }
 
     /// Returns whether the call that the writer is waiting for has a timeout, or `None` if it is waiting for no call.
@@ -181,11 +180,15 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
 
     fn parked_due_at(&self, parked: &WaitingChunk<T>) -> Instant {
         let is_refused = parked.chunk.progress.kind == ChunkKind::Refused;
-        if is_refused { self.capacity.pacer.retry_time(parked.until) } else { parked.until }
+        if is_refused {
+            self.capacity.pacer.retry_time(parked.until)
+        } else {
+            self.halving_throttle.next_at().map_or(parked.until, |at| at.max(parked.until))
+        }
     }
 
     fn lone_rows_due_at(&self, now: Instant) -> Option<Instant> {
-        (!self.lone_rows.is_empty()).then(|| self.lone_rows_wait_until.unwrap_or(now))
+        (!self.lone_rows.is_empty()).then(|| self.halving_throttle.next_at().unwrap_or(now))
     }
 
     fn blocked_generations(&self) -> HashSet<Generation> {
@@ -211,11 +214,12 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     pub(super) fn skip_waits<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, is_draining: bool, now: Instant) {
         self.turns.end_rest();
         self.retries.nack_leaving();
-        for parked in self.parked.iter_mut().filter(|parked| parked.until > now) {
+        let is_throttled = self.halving_throttle.next_at().is_some_and(|at| at > now);
+        for parked in self.parked.iter_mut().filter(|parked| is_throttled || parked.until > now) {
             parked.chunk.nack_leaving(&mut self.gate);
         }
         self.parked.retain(|parked| !parked.chunk.sub_batches.is_done());
-        if self.lone_rows_wait_until.is_some_and(|until| until > now) {
+        if self.lone_rows_due_at(now).is_some_and(|at| at > now) {
             self.lone_rows.filter(|rows| self.gate.nack_leaving(rows));
         }
         let WriterState::Delayed(delayed) = &mut self.state else { return };
@@ -251,14 +255,15 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             // Lone rows need no search, so they can wait with the others that have arrived meanwhile.
             ChunkKind::Retries => {
                 let mut arrived = mem::replace(&mut self.lone_rows, mem::take(chunk.sub_batches.queued_mut()));
-                arrived.items_mut().drain(..).for_each(|row| self.add_lone_row(row));
-                self.lone_rows_wait_until = Some(until);
+                self.lone_rows.count_bytes();
+                arrived.items_mut().drain(..).for_each(|row| self.lone_rows.push(row));
                 return WriterState::Idle;
             }
             ChunkKind::New => chunk.progress.kind = ChunkKind::Failed,
             ChunkKind::Failed | ChunkKind::Refused => {}
         }
         chunk.take_bystanders(now).into_iter().for_each(|row| self.gate.hold(row));
+        chunk.sub_batches.queued_mut().count_bytes();
         self.parked.push_back(WaitingChunk { chunk, until });
         WriterState::Idle
     }
@@ -267,25 +272,19 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// shard that has a parked chunk already. Otherwise a run of bad rows would cost a turn for each chunk.
     fn is_turn_over(&self, chunk: &Chunk<T>, now: Instant) -> bool {
         let is_parked = |generation| self.parked.iter().any(|parked| parked.chunk.has_generation(generation));
-        chunk.progress.turn_since.is_some_and(|since| {
-            Turns::is_over(since, now)
-                || chunk.progress.kind == ChunkKind::New && chunk.suspected_generation().is_some_and(is_parked)
-        })
+        let Some(since) = chunk.progress.turn_since else { return false };
+        if chunk.progress.kind != ChunkKind::New {
+            return Turns::is_over(since, now);
+        }
+        // If the second half succeeds too, the chunk has kept its order, and later chunks may know their size.
+        let may_conclude = self.last_failure.is_none() && chunk.sub_batches.search().is_halving();
+        !may_conclude && (Turns::is_over(since, now) || chunk.suspected_generation().is_some_and(is_parked))
     }
 
     /// Returns whether a new chunk has fewer rows left than the sink is known to take in a call.
     fn is_short_remainder(&self, chunk: &Chunk<T>) -> bool {
         let rows = chunk.sub_batches.queued().items().len();
         chunk.progress.turn_since.is_none() && self.history.limit.fits().is_some_and(|fits| rows < fits)
-    }
-
-    fn add_lone_row(&mut self, row: Delivery<T>) {
-        // Other rows are waiting for what a probe shows.
-        if row.is_probe() {
-            self.lone_rows.items_mut().push_front(row);
-        } else {
-            self.lone_rows.items_mut().push_back(row);
-        }
     }
 }
 
@@ -327,7 +326,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
             first.handle().report(StepEvent::BatchStarted);
         }
         if has_lone_rows {
-            rows.extract_if(.., |row| is_lone(row)).for_each(|row| self.add_lone_row(row));
+            rows.extract_if(.., |row| is_lone(row)).for_each(|row| self.lone_rows.push(row));
         }
         if self.has_blocked_rows() {
             self.gate.admit_new(&mut rows, &self.blocked_generations());
@@ -339,7 +338,11 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
 
     /// Starts the turn of the next parked chunk that is due, or of the lone rows. The two alternate.
     fn start_turn(&mut self, now: Instant) {
-        let due = self.parked.iter().position(|parked| self.parked_due_at(parked) <= now);
+        let due = self.parked.iter().enumerate().filter(|(_, parked)| self.parked_due_at(parked) <= now);
+        // While new chunks wait for a result, the search that is closest to one goes first.
+        let distance =
+            |chunk: &Chunk<T>| if self.turns.awaits_search() { chunk.sub_batches.search().suspects() } else { 0 };
+        let due = due.min_by_key(|(_, parked)| distance(&parked.chunk)).map(|(index, _)| index);
         let due = due.filter(|_| self.was_lone_turn || self.lone_rows_due_at(now).is_none_or(|at| now < at));
         self.was_lone_turn = due.is_none();
         let mut chunk = match due.and_then(|index| self.parked.remove(index)) {
@@ -364,6 +367,13 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
             (WriterState::Calling { progress, started_at, .. }, Some(FinishedCall { sub_batches, has_succeeded })) => {
                 self.retries.on_call_result(has_succeeded, now);
                 self.last_failure = (!has_succeeded).then(|| now - started_at);
+                if has_succeeded {
+                    self.turns.on_success();
+                } else if sub_batches.has_failed_items() {
+                    self.turns.on_row_failed();
+                } else if progress.turn_since.is_none() {
+                    self.turns.on_new_chunk_failed(now - started_at);
+                }
                 // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would
                 // take ten times as long.
                 if has_succeeded || sub_batches.has_rejected() {
@@ -419,7 +429,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         }
         // The rows that a limit on the size has left over would waste a call, so they join the next chunk.
         if may_yield && has_called && self.is_short_remainder(&chunk) {
-            mem::take(chunk.sub_batches.queued_mut().items_mut()).into_iter().for_each(|row| self.gate.hold(row));
+            chunk.sub_batches.queued_mut().items_mut().drain(..).for_each(|row| self.gate.hold(row));
         }
         if may_yield
             && chunk.sub_batches.is_searching_for_poison()

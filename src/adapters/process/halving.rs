@@ -17,6 +17,11 @@ pub(super) struct HalvingThrottle {
 }
 
 impl HalvingThrottle {
+    /// Returns when the next call will be admitted, or `None` if calls are not spaced out.
+    pub(super) fn next_at(&self) -> Option<Instant> {
+        self.next_at
+    }
+
     /// Admits one handler call for a half of a failed batch, or returns `Err` with the time at which to try again.
     /// After `HALVING_BURST` such calls they are spaced out, because the sink may be down. The step resets the throttle
     /// when a call succeeds.

@@ -6,7 +6,10 @@ use std::collections::VecDeque;
 use super::search::SearchHistory;
 use crate::{
     adapters::batches::batch::Batch,
-    delivery::{Delivery, step::Buffered},
+    delivery::{
+        Delivery,
+        step::{Buffered, FlowControlHold},
+    },
 };
 
 /// Items in the order of their calls. Dropping the queue nacks them without using an attempt.
@@ -79,12 +82,29 @@ impl<T> ItemQueue<T> {
         }
     }
 
+    /// Adds a probe at the front, since other items wait for what it shows, and any other item at the back. The item
+    /// counts towards `max_buffered_bytes`.
+    pub(super) fn push(&mut self, item: Delivery<T>) {
+        self.0.hold.count_bytes(&item);
+        if item.is_probe() { self.items_mut().push_front(item) } else { self.items_mut().push_back(item) }
+    }
+
+    /// Counts exactly the present items towards `max_buffered_bytes`, until the queue is dropped or counted again.
+    pub(super) fn count_bytes(&mut self) {
+        let mut hold = FlowControlHold::default();
+        self.items().iter().for_each(|item| hold.count_bytes(item));
+        self.0.hold = hold;
+    }
+
     /// Lets `filter` remove any items, and returns whether it did.
     pub(super) fn filter(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) -> bool {
         let len = self.items().len();
         let mut items = Buffered::new(Vec::from(self.0.take()));
         filter(&mut items.records);
         *self.items_mut() = items.take().into();
+        if self.is_empty() {
+            self.0.hold = FlowControlHold::default();
+        }
         self.items().len() < len
     }
 }

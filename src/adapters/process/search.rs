@@ -3,17 +3,24 @@
 //!
 //! **Every call takes the first items of the batch,** so the search keeps their order. It halves the items of a failed
 //! call until the first bad item is alone, and then starts over with the items after it.
+//!
+//! **A sink that fails calls at random would make good items look bad.** So while failures turn out to have no item as
+//! their cause, an item has to fail alone several times in a row before that counts as an attempt.
 
 use std::mem;
 
 use super::{batch_failures::BatchItemOutcome, size_limit::SizeLimit};
 use crate::delivery::step::Nack;
 
+/// The maximum number of times that a failed call for a single item is repeated. If a sink fails 70 % of all calls, one
+/// attempt in 50 at a good item then still fails.
+const MAX_REPEATS: u32 = 10;
+
 /// The result of a call, as far as it concerns the search.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SearchEvent {
-    /// A call of this many items has failed, and they are back at the front of the batch.
-    Halved(usize),
+    /// A call of `sent` items has failed, and they are back at the front of the batch.
+    Halved { sent: usize, has_timed_out: bool },
     /// A call has settled this many items, and written at least one of them.
     Written(usize),
     /// A call has failed all its `items`, and was not halved. An outage that the sink reports blames no item.
@@ -42,6 +49,8 @@ pub(super) struct SearchHistory {
     has_bad_items: bool,
     /// The size of the last call for items that had failed alone, or 0 if it failed.
     recovered_items: usize,
+    /// How often to repeat a failed call for a single item.
+    repeats: u32,
 }
 
 impl SearchHistory {
@@ -51,9 +60,27 @@ impl SearchHistory {
         (2 * self.recovered_items).max(1)
     }
 
+    /// Returns how often a call for a single item is repeated after a plain error, before the item counts as failed.
+    pub(super) fn repeats(&self) -> u32 {
+        self.repeats
+    }
+
     /// Records the result of a call for items that had failed alone.
     pub(super) fn on_retry(&mut self, event: SearchEvent) {
         self.recovered_items = if let SearchEvent::Written(items) = event { items } else { 0 };
+        if self.recovered_items > 0 {
+            self.on_passing_fault();
+        }
+    }
+
+    /// Records that the items of a failed call have succeeded after all.
+    pub(super) fn on_passing_fault(&mut self) {
+        self.repeats = MAX_REPEATS.min(self.repeats + 2);
+    }
+
+    /// Records that an item has failed in all its repeated calls, which were therefore wasted.
+    pub(super) fn on_repeats_failed(&mut self) {
+        self.repeats = self.repeats.saturating_sub(1);
     }
 }
 
@@ -73,12 +100,19 @@ pub(super) struct Search {
     phase: Phase,
     /// The number of items written since the last bad item, or since the start of the batch.
     good_run: usize,
+    /// Whether the last call that was halved has timed out.
+    has_timed_out: bool,
 }
 
 impl Search {
     /// Returns whether the calls are smaller than they could be because of a failure.
     pub(super) fn is_active(&self) -> bool {
         self.phase != Phase::Inactive
+    }
+
+    /// Returns whether the cause of the last failure is still unknown.
+    pub(super) fn is_halving(&self) -> bool {
+        matches!(self.phase, Phase::Halving { .. })
     }
 
     /// Returns the number of leading items among which the cause of the last failure must be, and at least 1.
@@ -105,7 +139,8 @@ impl Search {
 
     pub(super) fn record(&mut self, event: SearchEvent, history: &mut SearchHistory) {
         match event {
-            SearchEvent::Halved(sent) => {
+            SearchEvent::Halved { sent, has_timed_out } => {
+                self.has_timed_out = has_timed_out;
                 history.limit.on_failed(sent);
                 self.phase = Phase::Halving { failed: sent, suspects: sent, largest_written: 0 };
             }
@@ -128,7 +163,13 @@ impl Search {
             }
             Phase::Halving { failed, largest_written, .. } => {
                 history.has_bad_items = false;
-                history.limit.on_too_large(failed, largest_written.max(items).min(failed - 1));
+                history.on_passing_fault();
+                let written = largest_written.max(items).min(failed - 1);
+                if self.has_timed_out {
+                    history.limit.on_too_slow(failed, written);
+                } else {
+                    history.limit.on_too_large(failed, written);
+                }
                 Phase::Inactive
             }
             Phase::Resuming { size } => Phase::Resuming { size: size.max(2 * items) },
@@ -166,7 +207,7 @@ mod tests {
                 search.record(SearchEvent::Failed { items: 1, is_outage: false }, history);
                 alone.insert(next);
             } else {
-                search.record(SearchEvent::Halved(call.len()), history);
+                search.record(SearchEvent::Halved { sent: call.len(), has_timed_out: false }, history);
                 continue;
             }
             next = call.end;
@@ -198,10 +239,28 @@ mod tests {
         let mut history = SearchHistory::default();
         let sizes = [true, true, true, false, false].map(|has_succeeded| {
             let size = history.max_retries();
-            history.on_retry(if has_succeeded { SearchEvent::Written(size) } else { SearchEvent::Halved(size) });
+            history.on_retry(if has_succeeded {
+                SearchEvent::Written(size)
+            } else {
+                SearchEvent::Failed { items: size, is_outage: false }
+            });
             size
         });
         assert_eq!(sizes, [1, 2, 4, 8, 1]);
+    }
+
+    // A8
+    #[test]
+    fn lone_calls_are_repeated_only_while_failures_pass() {
+        let mut history = SearchHistory::default();
+        play(8, &mut history, |call| call.contains(&5));
+        assert_eq!(history.repeats(), 0);
+        play(8, &mut history, |call| call.len() == 8);
+        assert_eq!(history.repeats(), 2);
+        (0..20).for_each(|_| history.on_retry(SearchEvent::Written(1)));
+        assert_eq!(history.repeats(), MAX_REPEATS);
+        (0..20).for_each(|_| history.on_repeats_failed());
+        assert_eq!(history.repeats(), 0);
     }
 
     proptest! {

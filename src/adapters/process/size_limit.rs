@@ -7,11 +7,15 @@
 //! **A limit is never final.** Calls first close in on it from below. After that, an occasional call is twice as large,
 //! and its success removes the limit.
 
-/// The number of full calls between two calls that test whether the limit still exists. A test wastes one call.
-const CALLS_PER_TEST: u32 = 32;
+/// The number of full calls before the first call that tests whether the limit still exists. It comes soon, because an
+/// outage or a few heavy items can look like a limit too.
+const FIRST_TEST_INTERVAL: u32 = 2;
 
-/// The same for the first test, which comes sooner because an outage can look like a limit too.
-const CALLS_BEFORE_FIRST_TEST: u32 = 2;
+/// The same after a timeout, which makes a test expensive.
+const FIRST_TEST_INTERVAL_AFTER_TIMEOUT: u32 = 8;
+
+/// The number to which failed tests double that interval. A test wastes a call, which may last a whole timeout.
+const MAX_TEST_INTERVAL: u32 = 256;
 
 /// Calls stop closing in on the limit once less than this fraction of their size can be gained.
 const PRECISION: usize = 8;
@@ -28,6 +32,7 @@ pub(super) enum SizeLimit {
     Known {
         fits: usize,
         too_large: usize,
+        test_interval: u32,
         calls_until_test: u32,
     },
 }
@@ -58,10 +63,11 @@ impl SizeLimit {
 
     /// Records that a call of `sent` items has failed, for a cause that is not known yet. That uses up a test.
     pub(super) fn on_failed(&mut self, sent: usize) {
-        if let Self::Known { too_large, calls_until_test: calls @ 0, .. } = self
+        if let Self::Known { too_large, test_interval, calls_until_test: calls @ 0, .. } = self
             && sent >= *too_large
         {
-            *calls = CALLS_PER_TEST;
+            *test_interval = MAX_TEST_INTERVAL.min(2 * *test_interval);
+            *calls = *test_interval;
         }
     }
 
@@ -79,31 +85,43 @@ impl SizeLimit {
 
     /// Records that a call of `failed` items was too large, and that a call of `written` items, which is less, was not.
     pub(super) fn on_too_large(&mut self, failed: usize, written: usize) {
-        *self = match *self {
-            Self::None => Self::Suspected { fits: written, too_large: failed },
-            Self::Suspected { .. } => {
-                Self::Known { fits: written, too_large: failed, calls_until_test: CALLS_BEFORE_FIRST_TEST }
-            }
+        match self {
+            Self::None => *self = Self::Suspected { fits: written, too_large: failed },
+            Self::Suspected { .. } => *self = Self::known(written, failed, FIRST_TEST_INTERVAL),
             // A size that has fitted may have met a passing fault. Without a test, such faults would shrink the calls
             // further and further.
-            Self::Known { fits, .. } if failed <= fits => {
-                Self::Known { fits: written, too_large: failed, calls_until_test: 0 }
-            }
-            Self::Known { fits, too_large, calls_until_test } => {
-                Self::Known { fits, too_large: too_large.min(failed), calls_until_test }
-            }
-        };
+            Self::Known { fits, .. } if failed <= *fits => *self = Self::known(written, failed, 0),
+            Self::Known { too_large, .. } => *too_large = failed.min(*too_large),
+        }
+    }
+
+    /// Like [`on_too_large`](Self::on_too_large), for a call that has timed out. Confirming the limit or closing in on
+    /// it would cost further timeouts, so the size that has fitted applies at once.
+    pub(super) fn on_too_slow(&mut self, failed: usize, written: usize) {
+        if self.fits().is_some() {
+            return self.on_too_large(failed, written);
+        }
+        let interval = FIRST_TEST_INTERVAL_AFTER_TIMEOUT;
+        *self =
+            Self::Known { fits: written, too_large: written + 1, test_interval: interval, calls_until_test: interval };
     }
 
     /// Records that the sink has taken `accepted` items of a call, and refused the others. Only a number that repeats
     /// is a limit on the size. Under a limit on the rate, it varies.
     pub(super) fn on_partly_written(&mut self, accepted: usize) {
-        *self = match *self {
-            Self::Suspected { fits, .. } | Self::Known { fits, .. } if fits == accepted => {
-                Self::Known { fits, too_large: fits + 1, calls_until_test: CALLS_PER_TEST }
+        match *self {
+            Self::Known { fits, too_large, .. } if fits == accepted && too_large == fits + 1 => {
+                self.on_failed(too_large)
             }
-            _ => Self::Suspected { fits: accepted, too_large: accepted + 1 },
-        };
+            Self::Suspected { fits, .. } | Self::Known { fits, .. } if fits == accepted => {
+                *self = Self::known(fits, fits + 1, FIRST_TEST_INTERVAL);
+            }
+            _ => *self = Self::Suspected { fits: accepted, too_large: accepted + 1 },
+        }
+    }
+
+    fn known(fits: usize, too_large: usize, calls_until_test: u32) -> Self {
+        Self::Known { fits, too_large, test_interval: FIRST_TEST_INTERVAL, calls_until_test }
     }
 }
 
@@ -131,8 +149,10 @@ mod tests {
     fn calls_close_in_on_a_limit_and_test_it_now_and_then() {
         let mut limit = SizeLimit::None;
         assert_eq!(sizes(&mut limit, 100, 9), [500, 500, 281, 172, 117, 90, 103, 96, 206]);
-        assert_eq!(sizes(&mut limit, 100, 34), [&[96; 32][..], &[206, 96]].concat());
-        assert_eq!(sizes(&mut limit, 500, 34)[30..], [96, 206, 500, 500]);
+        let later = sizes(&mut limit, 100, 1_030);
+        let intervals: Vec<_> = later.split(|size| *size == 206).map(<[_]>::len).collect();
+        assert_eq!(intervals, [4, 8, 16, 32, 64, 128, 256, 256, 256, 1]);
+        assert_eq!(sizes(&mut limit, 500, 258)[254..], [96, 206, 500, 500]);
     }
 
     // A8
@@ -143,9 +163,17 @@ mod tests {
             limit.on_too_large(500, 250);
             assert_eq!(sizes(&mut limit, 500, 1), [500]);
         }
-        limit = SizeLimit::Known { fits: 250, too_large: 260, calls_until_test: 9 };
+        limit = SizeLimit::known(250, 260, 9);
         limit.on_too_large(250, 125);
         assert_eq!(sizes(&mut limit, 500, 2), [500, 500]);
+    }
+
+    // A8
+    #[test]
+    fn one_timeout_sets_a_limit_until_the_first_test() {
+        let mut limit = SizeLimit::None;
+        limit.on_too_slow(500, 250);
+        assert_eq!(sizes(&mut limit, 500, 10), [&[250; 8][..], &[500, 500]].concat());
     }
 
     // B13
@@ -154,7 +182,9 @@ mod tests {
         let table: [(&[usize], _); 4] = [(&[50], None), (&[50, 50], Some(50)), (&[50, 40], None), (&[50, 50, 7], None)];
         for (accepted, fits) in table {
             let mut limit = SizeLimit::None;
-            accepted.iter().for_each(|accepted| limit.on_partly_written(*accepted));
+            for accepted in accepted {
+                limit.on_partly_written(*accepted);
+            }
             assert_eq!(limit.fits(), fits, "{accepted:?}");
         }
     }

@@ -101,6 +101,9 @@ pub(super) struct SubBatches<T> {
     has_failed_alone: bool,
     /// Whether the last call was for items that had failed alone before.
     is_lone_retry: bool,
+    /// How often the call for the first record has been repeated since it failed alone, and how often it may be.
+    repeats: u32,
+    max_repeats: u32,
     /// The result of the last call, until it has been recorded in `search`.
     search_event: Option<SearchEvent>,
     search: Search,
@@ -159,6 +162,8 @@ impl<T> SubBatches<T> {
             last_result: CallResultKind::WholeCall,
             has_failed_alone: false,
             is_lone_retry: false,
+            repeats: 0,
+            max_repeats: 0,
             search_event: None,
             search: Search::default(),
             pending_action: None,
@@ -237,6 +242,11 @@ impl<T> SubBatches<T> {
         self.last_result == CallResultKind::Rejection
     }
 
+    /// Returns whether the last call has failed all its items, and was not halved.
+    pub(super) fn has_failed_items(&self) -> bool {
+        matches!(self.search_event, Some(SearchEvent::Failed { .. }))
+    }
+
     /// Returns whether failed records wait here for their next attempt.
     pub(super) fn awaits_retry(&self) -> bool {
         self.retry.is_some() && self.pending_action.is_none()
@@ -292,7 +302,7 @@ impl<T> SubBatches<T> {
             self.queued.push_front(sub_batch.deliveries);
             return SubBatchStep::AwaitEarlier(until);
         }
-        self.retried_items = None;
+        (self.retried_items, self.max_repeats) = (None, history.repeats());
         self.start_call(sub_batch, capacity)
     }
 
@@ -409,6 +419,11 @@ impl<T> SubBatches<T> {
             if self.is_lone_retry {
                 history.on_retry(event);
             }
+            match (mem::take(&mut self.repeats), event) {
+                (1.., SearchEvent::Written(_)) => history.on_passing_fault(),
+                (1.., SearchEvent::Failed { .. }) => history.on_repeats_failed(),
+                _ => {}
+            }
         }
         delay
     }
@@ -479,7 +494,15 @@ impl<T> SubBatches<T> {
             Ok(HandlerResponse::Failed(FailureClass::Nack(nack), _)) | Err((FailureClass::Nack(nack), _))
                 if nack != Nack::Unavailable
         );
-        let action = decide_batch_action(info, result);
+        // A built-in sink tells a row's error from a passing fault itself.
+        let may_repeat = !info.can_halve && self.repeats < self.max_repeats && self.trials.is_none();
+        let action = match result {
+            Err((FailureClass::Nack(Nack::Retry(None)), _)) if may_repeat => {
+                self.repeats += 1;
+                BatchAction::RetryNow
+            }
+            result => decide_batch_action(info, result),
+        };
         self.last_result = if action.has_rejected() {
             CallResultKind::Rejection
         } else if is_per_item {
@@ -566,7 +589,10 @@ impl<T> SubBatches<T> {
                 }
                 self.is_halved = true;
                 self.poison_search.on_halved();
-                self.search_event = Some(SearchEvent::Halved(sub_batch.len()));
+                self.search_event = Some(SearchEvent::Halved {
+                    sent: sub_batch.len(),
+                    has_timed_out: self.last_result == CallResultKind::TimedOut,
+                });
                 self.queued.push_front(sub_batch.deliveries);
             }
         }

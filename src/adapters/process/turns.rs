@@ -3,6 +3,9 @@
 //!
 //! **The turns are measured in time, not in calls.** A call that hangs takes a thousand times as long as one that
 //! succeeds, so alternating calls would leave new chunks next to nothing.
+//!
+//! **If new chunks fail slowly too, the cause is probably not a row,** but their size or an outage. Further chunks
+//! would each waste as long, so they wait until a search has come to a result.
 
 use tokio::time::{Duration, Instant};
 
@@ -14,6 +17,8 @@ pub(super) struct Turns {
     /// Until when new chunks go first. The chunk that passes this time still does.
     new_chunks_until: Option<Instant>,
     rest: Option<Rest>,
+    /// The number of new chunks whose first call has failed slowly since the last success.
+    slow_failures: u32,
 }
 
 /// The time after a slow failure in which failed rows get no call, even if no new chunk is ready. The upstream steps
@@ -46,6 +51,25 @@ impl Turns {
         }
     }
 
+    /// Records that the first call for a new chunk has failed after this time.
+    pub(super) fn on_new_chunk_failed(&mut self, took: Duration) {
+        self.slow_failures += u32::from(took > CHUNK_TURN);
+    }
+
+    pub(super) fn on_success(&mut self) {
+        self.slow_failures = 0;
+    }
+
+    /// Records that a search has ended at a row, which lets one more new chunk try.
+    pub(super) fn on_row_failed(&mut self) {
+        self.slow_failures = self.slow_failures.min(1);
+    }
+
+    /// Returns whether new chunks have to wait for the result of a search.
+    pub(super) fn awaits_search(&self) -> bool {
+        self.slow_failures >= 2
+    }
+
     /// Returns whether a new chunk that is ready goes before failed rows that are due.
     pub(super) fn prefers_new_chunk(&self) -> bool {
         self.new_chunks_until.is_some()
@@ -68,6 +92,26 @@ mod tests {
 
     // B17
     #[test]
+    fn new_chunks_wait_for_a_search_once_two_have_failed_slowly() {
+        // A new chunk fails slowly (s) or quickly (q), a row fails alone (r), or a call succeeds (o).
+        for (events, waits) in
+            [("s", false), ("ss", true), ("qqq", false), ("sso", false), ("ssr", false), ("ssrs", true)]
+        {
+            let mut turns = Turns::default();
+            for event in events.chars() {
+                match event {
+                    's' => turns.on_new_chunk_failed(Duration::from_secs(30)),
+                    'q' => turns.on_new_chunk_failed(Duration::from_millis(40)),
+                    'r' => turns.on_row_failed(),
+                    _ => turns.on_success(),
+                }
+            }
+            assert_eq!(turns.awaits_search(), waits, "{events}");
+        }
+    }
+
+    // B17
+    #[test]
     fn new_chunks_get_as_much_time_as_the_failed_rows_have_taken() {
         // In seconds: the turn and its failed last call, and when the last new chunk ended after the turn. Then whether
         // new chunks still go first, and when the failed rows may go on.
@@ -85,7 +129,9 @@ mod tests {
             let (mut turns, since) = (Turns::default(), Instant::now());
             let end = since + Duration::from_secs(turn);
             turns.on_turn_ended(since, failure.map(Duration::from_secs), end);
-            chunk_ended.into_iter().for_each(|after| turns.on_new_chunk_ended(end + Duration::from_secs(after)));
+            if let Some(after) = chunk_ended {
+                turns.on_new_chunk_ended(end + Duration::from_secs(after));
+            }
             assert_eq!(turns.prefers_new_chunk(), prefers_new_chunk, "{row:?}");
             assert_eq!(turns.after_rest(end) - end, Duration::from_secs(due), "{row:?}");
         }

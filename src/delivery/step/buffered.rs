@@ -154,7 +154,7 @@ impl FlowControlHold {
     /// Counts the delivery's size towards its shard's waiting bytes. Consecutive deliveries from one shard share a
     /// guard.
     #[inline]
-    fn count_bytes<T>(&mut self, delivery: &Delivery<T>) {
+    pub(crate) fn count_bytes<T>(&mut self, delivery: &Delivery<T>) {
         let (shard, bytes) = (&delivery.handle().state.returned_bytes, delivery.bytes());
         match &mut self.last_run {
             Some(run) if run.belongs_to(shard) => run.add(bytes),

@@ -1,5 +1,5 @@
-//! Detects that the calls for a shard have stopped completing. Calls for which the user has set a timeout are not
-//! tracked, because that already defines how long a call may take.
+//! Detects that the calls for a shard have stopped completing. Only calls without a timeout are tracked, because a
+//! timeout already defines how long a call may take.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -18,9 +18,9 @@ const HANG_FACTOR: u32 = 4;
 /// Counters through which the steps report their calls for one shard.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts {
-    /// The number of steps that are running such calls for the shard.
+    /// The number of steps that are running calls without a timeout for the shard.
     running_steps: AtomicUsize,
-    /// How many of these steps have a default timeout.
+    /// The number of steps that are running calls with a default timeout for the shard.
     timed_steps: AtomicUsize,
     ended: AtomicUsize,
 }
@@ -28,10 +28,7 @@ pub(crate) struct CallCounts {
 impl CallCounts {
     /// Records that a step has started running calls for the shard.
     pub(crate) fn on_step_started(&self, has_default_timeout: bool) {
-        self.running_steps.fetch_add(1, Relaxed);
-        if has_default_timeout {
-            self.timed_steps.fetch_add(1, Relaxed);
-        }
+        self.steps(has_default_timeout).fetch_add(1, Relaxed);
     }
 
     #[inline]
@@ -42,10 +39,11 @@ impl CallCounts {
     /// Records that a step's last running call for the shard has ended.
     pub(crate) fn on_step_ended(&self, has_default_timeout: bool) {
         self.on_call_ended();
-        self.running_steps.fetch_sub(1, Relaxed);
-        if has_default_timeout {
-            self.timed_steps.fetch_sub(1, Relaxed);
-        }
+        self.steps(has_default_timeout).fetch_sub(1, Relaxed);
+    }
+
+    fn steps(&self, has_default_timeout: bool) -> &AtomicUsize {
+        if has_default_timeout { &self.timed_steps } else { &self.running_steps }
     }
 
     /// Returns whether a call is running that a default timeout is going to end.

@@ -17,5 +17,5 @@ async fn upload_all(
         let file = spawn_blocking(move || compress(&payloads)).await?;
         bucket.upload(file).await
     });
-    uploads.timeout(Duration::from_secs(60)).await
+    uploads.timeout(Duration::from_mins(1)).await
 }

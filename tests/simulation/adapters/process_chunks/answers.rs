@@ -14,7 +14,8 @@ use crate::{
     Batch, BatchFailures, HandlerError, KinesisStream, SinkPosition, TryChunkStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
-        pipelines::steps::{items, look_up, parts, run_for, split, to_end},
+        pipelines::steps::{index, items, look_up, parts, run_for, split, to_end},
+        sinks::database::during,
     },
 };
 
@@ -284,4 +285,23 @@ async fn a_row_that_hangs_is_searched_for_only_once() {
     to_end(table.write(rows, Some(seconds(2)))).await.unwrap();
     assert_eq!(dead_letters(&harness), ["a7"]);
     assert!(timeouts.get() <= 8 + 4, "{timeouts:?}");
+}
+
+// A5, B17
+#[tokio::test(start_paused = true)]
+async fn chunks_that_wait_for_their_search_count_towards_the_buffered_bytes() {
+    let harness = Harness::new(&["a"]);
+    (0..4_000).for_each(|_| harness.kinesis.put_bytes("a", 10_000));
+    let table =
+        Table::new(|rows| if rows.iter().any(|row| index(row) % 50 == 7) { Answer::Hang } else { Answer::Write });
+    let subscription = subscribe(&harness, with_dead_letters().max_buffered_bytes(4 << 20)).await;
+    let stats = subscription.stats_handle();
+    let watch = async {
+        for _ in 0..120 {
+            sleep(seconds(1)).await;
+            let in_flight = stats.snapshot().shards[0].in_flight;
+            assert!(in_flight < 800, "{in_flight} records of 10 KB");
+        }
+    };
+    during(table.write(items(subscription), Some(seconds(2))), watch).await;
 }

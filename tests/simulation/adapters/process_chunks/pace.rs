@@ -77,7 +77,9 @@ impl Load {
         let harness = Harness::new(&names);
         let (put_at, written_at) = (RefCell::new(Vec::new()), RefCell::new(vec![Vec::new(); self.shards]));
         let put = |rows: usize| {
-            names.iter().for_each(|shard| harness.kinesis.put(shard, rows));
+            for shard in &names {
+                harness.kinesis.put(shard, rows);
+            }
             put_at.borrow_mut().extend(vec![Instant::now(); rows]);
             written_at.borrow_mut().iter_mut().for_each(|shard| shard.extend(vec![None; rows]));
         };
@@ -273,9 +275,9 @@ async fn a_limit_on_the_size_of_a_call_is_remembered() {
 async fn calls_grow_again_once_the_limit_is_gone() {
     for too_large in TOO_LARGE {
         let (start, largest) = (Instant::now(), Cell::new(0));
-        let load = Load { backlog: 16_000, per_second: 0, seconds: 14, ..README };
+        let load = Load { backlog: 12_000, per_second: 0, seconds: 12, ..README };
         let answer = |rows: &Batch<String>| {
-            if start.elapsed() > seconds(10) {
+            if start.elapsed() > seconds(6) {
                 largest.set(largest.get().max(rows.len()));
             } else if rows.len() > 20 {
                 return too_large(20);
@@ -294,6 +296,54 @@ async fn a_sink_that_fails_calls_at_random_keeps_large_calls_and_costs_no_row() 
     let load = Load { backlog: 40_000, per_second: 0, seconds: 12, ..README };
     let measured = load.run(|_, _| false, |_| if rng.borrow_mut().one_in(5) { plain_error() } else { Answer::Write });
     assert_eq!(measured.await.written, 40_000);
+}
+
+// A8, B17
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn a_sink_that_fails_most_calls_at_random_costs_no_row() {
+    let loads = [README, Load { ends_in_process: true, ..README }, Load { is_resequenced: true, ..README }];
+    for load in loads {
+        for percent in sampled(2, [70, 50, 35]) {
+            let rng = RefCell::new(Rng(percent));
+            let answer =
+                |_: &Batch<String>| if rng.borrow_mut().below(100) < percent { plain_error() } else { Answer::Write };
+            let measured = load.run(|_, _| false, answer).await;
+            println!("{percent} % fail: {} rows, {load:?}", measured.written);
+            assert!(measured.written > 0 && measured.dead_letters.is_empty());
+        }
+    }
+}
+
+// A8, B17
+#[tokio::test(start_paused = true)]
+async fn a_sink_that_hangs_on_large_calls_gets_a_backlog_in_small_ones() {
+    let load = Load { backlog: 20_000, per_second: 0, seconds: 400, ..README };
+    let (start, first_write) = (Instant::now(), Cell::new(None));
+    let answer = |rows: &Batch<String>| {
+        if rows.len() > 100 {
+            return Answer::Hang;
+        }
+        first_write.set(first_write.get().or(Some(start.elapsed())));
+        Answer::Write
+    };
+    assert_eq!(load.run(|_, _| false, answer).await.written, 20_000);
+    assert!(first_write.get().unwrap() < seconds(180), "{first_write:?}");
+}
+
+// A8, B17
+#[tokio::test(start_paused = true)]
+async fn one_call_that_hangs_keeps_the_order_of_a_slow_sink() {
+    let load = Load { backlog: 4_000, per_second: 0, seconds: 120, call_millis: 3_000, ..README };
+    let (has_hung, last) = (Cell::new(false), RefCell::new([None; 4]));
+    let answer = |rows: &Batch<String>| {
+        if !has_hung.replace(true) {
+            return Answer::Hang;
+        }
+        assert!(rows.iter().all(|row| last.borrow_mut()[shard_of(row)].replace(index(row)) < Some(index(row))));
+        Answer::Write
+    };
+    assert_eq!(load.run(|_, _| false, answer).await.written, 4_000);
 }
 
 // A8, B17

@@ -148,6 +148,10 @@ pub(super) fn play(fleet: &mut Fleet, obstruction: Obstruction) {
             fleet.trickle();
         }
         fleet.pass(1_000);
+        // A record that has just been given up ends its stall before the oracle hears of it.
+        if fleet.is_healthy() {
+            fleet.pass(1);
+        }
         check(fleet, obstruction, earlier_lines);
     }
     fleet.note("the obstruction ends");

@@ -24,6 +24,9 @@ pub(super) enum Place {
     Tee(usize),
 }
 
+/// A generation of a shard, and a partition key.
+type Lane = ((usize, u64), Option<String>);
+
 pub(super) struct Oracle {
     plan: Plan,
     clock: Clock,
@@ -53,7 +56,7 @@ pub(super) struct Oracle {
     /// The latest row of each shard and key of a relay.
     latest_of_key: BTreeMap<(usize, u64, u64), Item>,
     /// What an ending has written under each lease, for each key if it keeps only the order of keys.
-    written_in_order: BTreeMap<((usize, u64), Option<String>), BTreeSet<Item>>,
+    written_in_order: BTreeMap<Lane, BTreeSet<Item>>,
     /// The streams that a seek may have moved back.
     sought: BTreeSet<usize>,
     violation: Option<String>,

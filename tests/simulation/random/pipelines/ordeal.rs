@@ -5,7 +5,10 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use super::{fleet::Fleet, plan::Sink};
+use super::{
+    fleet::Fleet,
+    plan::{Setting, Sink},
+};
 use crate::util::mutex::lock;
 
 /// The good records before the bad ones. Some of them pass any filters.
@@ -28,6 +31,9 @@ pub(super) fn play(fleet: &mut Fleet) {
     let bad = if world.plan.bad_record_site().is_some() { *fleet.rng.pick(&[0, 1, 3, 14]) } else { 0 };
     // Once a sink's position names a dead letter, the next owner has no probe for further bad records.
     let bad = if world.plan.resumes() { bad.min(1) } else { bad };
+    // With aggregates, so many would be a run at which every start rightly stops (A13).
+    let would_stop = world.plan.has(Setting::StopAfterRejections) && world.plan.has(Setting::Aggregates);
+    let bad = if would_stop { bad.min(3) } else { bad };
     fleet.note(&format!("shard {shard} ends with {bad} bad records"));
     fleet.keep_one_running();
     put(fleet, shard, GOOD_RECORDS, false);
