@@ -16,6 +16,9 @@ use crate::{
     delivery::step::{OverloadBackoff, OverloadDelay, ShardHandle},
 };
 
+/// The most by which a refused call may exceed its accepted fallback, if that is to show a limit on the size.
+const MAX_FALLBACK_RATIO: usize = 4;
+
 /// How many items of a call were within the sink's limit. An item that failed for a reason other than overload counts
 /// as within the limit.
 pub(super) enum SinkAcceptance {
@@ -62,13 +65,15 @@ pub(super) struct SinkCapacity {
 pub(super) struct BatchOverload {
     size: CallSize,
     last_call: Option<StartedCall>,
+    /// Whether the sink has requested a delay with its last refusal of a whole call.
+    has_waited: bool,
     /// The current backoff. Set from a refusal until the sink returns another result.
     overload: Option<OverloadBackoff>,
 }
 
 impl BatchOverload {
     pub(super) fn new() -> Self {
-        Self { size: CallSize::NEW, last_call: None, overload: None }
+        Self { size: CallSize::NEW, last_call: None, has_waited: false, overload: None }
     }
 
     /// Returns the maximum number of items in the batch's next call.
@@ -98,9 +103,8 @@ impl BatchOverload {
             SinkAcceptance::Unknown => self.overload = None,
             SinkAcceptance::All { sent } => {
                 limit.on_written(sent);
-                // Under a pace, the smaller call has followed a gap, which may be why it has succeeded.
-                let is_paced = capacity.pacer.items_per_turn().is_some();
-                if let Some(refused) = self.size.replaced_call().filter(|refused| sent < *refused && !is_paced) {
+                // A paced call may have succeeded because of the gap before it.
+                if let Some(refused) = self.oversized_call(sent).filter(|_| capacity.pacer.items_per_turn().is_none()) {
                     limit.on_failed(refused);
                     limit.on_too_large(refused, sent);
                 }
@@ -111,8 +115,9 @@ impl BatchOverload {
                     limit.on_partly_written(sent - refused);
                     self.on_accepted(sent - refused, sent, capacity, now);
                 } else {
-                    // After a delay, the success of a smaller call would not show that the size was the cause.
-                    if let Some(fits) = limit.fits().filter(|_| retry_after.is_zero()) {
+                    self.has_waited = !retry_after.is_zero();
+                    // After a delay, the success of a size that fits would confirm the limit for ever.
+                    if let Some(fits) = limit.fits().filter(|_| !self.has_waited) {
                         self.size.fall_back_to(fits);
                     }
                     self.size.on_refused(sent, retry_after, self.overload.is_some(), &mut capacity.known_fit);
@@ -132,6 +137,13 @@ impl BatchOverload {
             }
         }
         None
+    }
+
+    /// Returns the size of the refused call, if the success of its fallback with `sent` items shows that it was too
+    /// large. Directly after a refusal, a much smaller call can succeed on what a limit on the rate has left.
+    fn oversized_call(&self, sent: usize) -> Option<usize> {
+        let refused = self.size.replaced_call().filter(|refused| sent < *refused)?;
+        (self.has_waited || refused <= MAX_FALLBACK_RATIO * sent).then_some(refused)
     }
 
     /// Records that the sink has accepted `accepted` of the `sent` items of the last call, which ends the backoff.

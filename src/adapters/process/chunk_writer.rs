@@ -144,9 +144,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     fn has_room(&self) -> bool {
         let rows: usize = self.active_chunks().skip(1).map(|chunk| chunk.sub_batches.queued().items().len()).sum();
         let refused = self.active_chunks().filter(|chunk| chunk.progress.kind == ChunkKind::Refused).count();
-        let awaits_search =
-            self.turns.awaits_search() && self.active_chunks().any(|chunk| chunk.progress.kind == ChunkKind::Failed);
-        rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS && !awaits_search
+        rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS
     }
 
     /// Returns whether the call that the writer is waiting for has a timeout, or `None` if it is waiting for no call.
@@ -338,11 +336,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
 
     /// Starts the turn of the next parked chunk that is due, or of the lone rows. The two alternate.
     fn start_turn(&mut self, now: Instant) {
-        let due = self.parked.iter().enumerate().filter(|(_, parked)| self.parked_due_at(parked) <= now);
-        // While new chunks wait for a result, the search that is closest to one goes first.
-        let distance =
-            |chunk: &Chunk<T>| if self.turns.awaits_search() { chunk.sub_batches.search().suspects() } else { 0 };
-        let due = due.min_by_key(|(_, parked)| distance(&parked.chunk)).map(|(index, _)| index);
+        let due = self.parked.iter().position(|parked| self.parked_due_at(parked) <= now);
         let due = due.filter(|_| self.was_lone_turn || self.lone_rows_due_at(now).is_none_or(|at| now < at));
         self.was_lone_turn = due.is_none();
         let mut chunk = match due.and_then(|index| self.parked.remove(index)) {
@@ -369,10 +363,14 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
                 self.last_failure = (!has_succeeded).then(|| now - started_at);
                 if has_succeeded {
                     self.turns.on_success();
-                } else if sub_batches.has_failed_items() {
-                    self.turns.on_row_failed();
-                } else if progress.turn_since.is_none() {
-                    self.turns.on_new_chunk_failed(now - started_at);
+                } else if let Some(sent) = sub_batches.halved_call() {
+                    if progress.turn_since.is_none() {
+                        self.turns.on_new_chunk_failed(now - started_at);
+                    }
+                    // Otherwise each new chunk would repeat the slow halvings of the others, and none would finish.
+                    if self.turns.do_new_chunks_stall() {
+                        self.history.limit.assume(sent.div_ceil(2));
+                    }
                 }
                 // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would
                 // take ten times as long.

@@ -98,12 +98,19 @@ impl SizeLimit {
     /// Like [`on_too_large`](Self::on_too_large), for a call that has timed out. Confirming the limit or closing in on
     /// it would cost further timeouts, so the size that has fitted applies at once.
     pub(super) fn on_too_slow(&mut self, failed: usize, written: usize) {
-        if self.fits().is_some() {
-            return self.on_too_large(failed, written);
+        match *self {
+            Self::None | Self::Suspected { .. } => self.assume(written),
+            Self::Known { fits, .. } if failed <= fits => {
+                *self = Self::known(written, written + 1, FIRST_TEST_INTERVAL)
+            }
+            Self::Known { .. } => self.on_too_large(failed, written),
         }
-        let interval = FIRST_TEST_INTERVAL_AFTER_TIMEOUT;
-        *self =
-            Self::Known { fits: written, too_large: written + 1, test_interval: interval, calls_until_test: interval };
+    }
+
+    /// Limits the calls to `items`, unless they are smaller already, until a test shows that larger calls succeed.
+    pub(super) fn assume(&mut self, items: usize) {
+        let (fits, interval) = (items.min(self.fits().unwrap_or(items)), FIRST_TEST_INTERVAL_AFTER_TIMEOUT);
+        *self = Self::Known { fits, too_large: fits + 1, test_interval: interval, calls_until_test: interval };
     }
 
     /// Records that the sink has taken `accepted` items of a call, and refused the others. Only a number that repeats

@@ -242,9 +242,9 @@ impl<T> SubBatches<T> {
         self.last_result == CallResultKind::Rejection
     }
 
-    /// Returns whether the last call has failed all its items, and was not halved.
-    pub(super) fn has_failed_items(&self) -> bool {
-        matches!(self.search_event, Some(SearchEvent::Failed { .. }))
+    /// Returns the size of the last call, if it has failed and is being halved.
+    pub(super) fn halved_call(&self) -> Option<usize> {
+        if let Some(SearchEvent::Halved { sent, .. }) = self.search_event { Some(sent) } else { None }
     }
 
     /// Returns whether failed records wait here for their next attempt.

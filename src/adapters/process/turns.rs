@@ -3,9 +3,6 @@
 //!
 //! **The turns are measured in time, not in calls.** A call that hangs takes a thousand times as long as one that
 //! succeeds, so alternating calls would leave new chunks next to nothing.
-//!
-//! **If new chunks fail slowly too, the cause is probably not a row,** but their size or an outage. Further chunks
-//! would each waste as long, so they wait until a search has come to a result.
 
 use tokio::time::{Duration, Instant};
 
@@ -60,13 +57,9 @@ impl Turns {
         self.slow_failures = 0;
     }
 
-    /// Records that a search has ended at a row, which lets one more new chunk try.
-    pub(super) fn on_row_failed(&mut self) {
-        self.slow_failures = self.slow_failures.min(1);
-    }
-
-    /// Returns whether new chunks have to wait for the result of a search.
-    pub(super) fn awaits_search(&self) -> bool {
+    /// Returns whether two new chunks in a row have failed slowly. The cause is then probably not a row, but their size
+    /// or an outage.
+    pub(super) fn do_new_chunks_stall(&self) -> bool {
         self.slow_failures >= 2
     }
 
@@ -92,21 +85,18 @@ mod tests {
 
     // B17
     #[test]
-    fn new_chunks_wait_for_a_search_once_two_have_failed_slowly() {
-        // A new chunk fails slowly (s) or quickly (q), a row fails alone (r), or a call succeeds (o).
-        for (events, waits) in
-            [("s", false), ("ss", true), ("qqq", false), ("sso", false), ("ssr", false), ("ssrs", true)]
-        {
+    fn new_chunks_stall_once_two_have_failed_slowly() {
+        // A new chunk fails slowly (s) or quickly (q), or a call succeeds (o).
+        for (events, stalls) in [("s", false), ("ss", true), ("qqq", false), ("sso", false), ("sos", false)] {
             let mut turns = Turns::default();
             for event in events.chars() {
                 match event {
                     's' => turns.on_new_chunk_failed(Duration::from_secs(30)),
                     'q' => turns.on_new_chunk_failed(Duration::from_millis(40)),
-                    'r' => turns.on_row_failed(),
                     _ => turns.on_success(),
                 }
             }
-            assert_eq!(turns.awaits_search(), waits, "{events}");
+            assert_eq!(turns.do_new_chunks_stall(), stalls, "{events}");
         }
     }
 
