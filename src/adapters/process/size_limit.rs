@@ -101,7 +101,7 @@ impl SizeLimit {
         match *self {
             Self::None | Self::Suspected { .. } => self.assume(written),
             Self::Known { fits, .. } if failed <= fits => {
-                *self = Self::known(written, written + 1, FIRST_TEST_INTERVAL)
+                *self = Self::known(written, written + 1, FIRST_TEST_INTERVAL);
             }
             Self::Known { .. } => self.on_too_large(failed, written),
         }
@@ -118,7 +118,7 @@ impl SizeLimit {
     pub(super) fn on_partly_written(&mut self, accepted: usize) {
         match *self {
             Self::Known { fits, too_large, .. } if fits == accepted && too_large == fits + 1 => {
-                self.on_failed(too_large)
+                self.on_failed(too_large);
             }
             Self::Suspected { fits, .. } | Self::Known { fits, .. } if fits == accepted => {
                 *self = Self::known(fits, fits + 1, FIRST_TEST_INTERVAL);
