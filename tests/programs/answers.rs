@@ -128,8 +128,10 @@ async fn a_rejected_record_is_left_to_the_next_start_unless_there_are_dead_lette
 async fn a_rejection_of_every_batch_skips_no_record() {
     let direct: Answer = |_, second| if second < 3 { Err(HandlerError::reject("404").into()) } else { Ok(()) };
     let quoted: Answer = |_, second| if second < 3 { Err(Quoted(HandlerError::reject("404")).into()) } else { Ok(()) };
-    for answer in [direct, quoted] {
-        ends_the_job_and_skips_nothing(Process, job().max_attempts(5), answer).await;
+    ends_the_job_and_skips_nothing(Process, job().max_attempts(5), direct).await;
+    // An error that only quotes a rejection is a plain error, and so is retried.
+    for step in [Process, Handle] {
+        assert_eq!(play(step, job().max_attempts(5), 60, quoted).await, (1_000, true), "{step:?}");
     }
 }
 
