@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep failing.
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
     let quakes = quakes.remember_acks(); // Keeps a deploy from repeating the records behind one that is retried.
     let quakes = broker.subscribe(quakes).await?.decode_each(payload::json);
     quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.

@@ -52,8 +52,9 @@
 //! async fn main() -> anyhow::Result<()> {
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("archive").close_on_signals().connect().await?;
-//!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep
-//!     failing. let quakes = broker.subscribe(quakes).await?; let consumed = quakes
+//!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
+//!     let quakes = broker.subscribe(quakes).await?;
+//!     let consumed = quakes
 //!         .map(async |quake| {
 //!             let quake = quake?;
 //!             match timeout(Duration::from_secs(5), look_up(&quake)).await.context("the lookup timed out").flatten() {

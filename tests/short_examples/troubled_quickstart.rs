@@ -14,7 +14,7 @@ async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("archive").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside records that keep failing.
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
     let quakes = broker.subscribe(quakes.remember_acks()).await?;
     let consumed = quakes
         .map(async |quake| {
