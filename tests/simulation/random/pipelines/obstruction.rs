@@ -166,7 +166,7 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let (plan, is_held) = (&world.plan, matches!(obstruction, Obstruction::Holds { .. }));
     if is_held && !plan.resumes() {
         // A resequencer that waits at a bound is a stall before any sink.
-        let may_stall = world.needs_traffic() || plan.any(|step| step == Step::Resequence);
+        let may_stall = world.needs_traffic() || plan.has_resequencer();
         assert!(may_stall || fleet.is_healthy(), "false alarm: {}", fleet.describe());
         return;
     }

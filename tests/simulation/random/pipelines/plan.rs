@@ -388,6 +388,15 @@ impl Plan {
         }
     }
 
+    /// Whether a step resequences: `resequence`, or one that keeps the order of the shard behind `map_retrying` (A16).
+    pub(super) fn has_resequencer(&self) -> bool {
+        let mut later = self.steps.iter().skip_while(|step| !matches!(step, Step::Retrying { .. })).peekable();
+        let ends_in_order = later.peek().is_some() && matches!(self.sink, Sink::Process { in_order: true, .. });
+        self.any(|step| step == Step::Resequence)
+            || ends_in_order
+            || later.any(|step| matches!(step, Step::BufferBy { queue: Queue::Shard, .. }))
+    }
+
     /// Whether a keyed step follows a `map_retrying` that cannot keep its order, which is refused (A16).
     fn loses_key_order(&self) -> bool {
         // Whether the items have passed `map_retrying` since the last resequencer, and a channel since then.
