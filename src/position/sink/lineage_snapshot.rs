@@ -127,6 +127,7 @@ impl LineageSnapshot {
         ShardStartContext {
             initial,
             initial_kind,
+            must_store_start: self.start.must_be_stored(shard, Ancestry::NoParentRead),
             adopts_checkpoints: self.adopts_checkpoints,
             was_finished,
             lineage_start: None,

@@ -2,7 +2,7 @@
 
 use super::{
     progress::PositionUpdate,
-    start_point::{InitialKind, ProgressSources, ShardStartContext, StartReason},
+    start_point::{ProgressSources, ShardStartContext, StartReason},
 };
 use crate::{
     position::{Checkpoint, marks::RepositionMark},
@@ -79,7 +79,7 @@ impl<'a> OpeningDecision<'a> {
     /// when no start time is known and checkpoints are not adopted. If the sink is still empty at the next run,
     /// although the row shows that it has written rows, the shard reopens at this checkpoint.
     fn empty_sink_checkpoint(&self) -> Option<Checkpoint> {
-        let is_unknown = self.context.initial_kind != InitialKind::Fixed && self.started_at().is_none();
+        let is_unknown = self.context.must_store_start && self.started_at().is_none();
         let is_needed = is_unknown && !self.context.adopts_checkpoints && self.sources.sink.position.is_none();
         (is_needed && !self.start.is_end()).then(|| self.start.clone())
     }
@@ -94,7 +94,7 @@ impl<'a> OpeningDecision<'a> {
             is_row_foreign: self.is_row_foreign(),
             stamp: self.sources.sink.stamp(),
             reposition: self.sources.reposition().cloned(),
-            started_at: self.started_at().filter(|_| self.context.initial_kind != InitialKind::Fixed),
+            started_at: self.started_at().filter(|_| self.context.must_store_start),
             empty_sink_checkpoint: self.empty_sink_checkpoint(),
         }
     }

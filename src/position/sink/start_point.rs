@@ -25,6 +25,8 @@ pub(crate) struct ShardStartContext {
     /// Where a new consumer would open the shard, or `ShardEnd` if it would skip the shard.
     pub(crate) initial: Checkpoint,
     pub(crate) initial_kind: InitialKind,
+    /// Whether a later run could choose another initial position, so that the lease row has to keep this one.
+    pub(crate) must_store_start: bool,
     /// Whether `adopt_checkpoints` is set.
     pub(crate) adopts_checkpoints: bool,
     /// Whether a descendant's checkpoint shows progress. The consumer has then finished this shard before, regardless
@@ -182,12 +184,7 @@ impl<'a> ProgressSources<'a> {
     fn initial_point(
         self,
         ShardStartContext {
-            initial,
-            initial_kind,
-            adopts_checkpoints,
-            was_finished,
-            lineage_start,
-            earlier_start,
+            initial, initial_kind, adopts_checkpoints, was_finished, lineage_start, earlier_start, ..
         }: &ShardStartContext,
     ) -> (Checkpoint, StartReason) {
         use Checkpoint::{After, At, ShardEnd, Since};
@@ -239,6 +236,7 @@ mod tests {
         ShardStartContext {
             initial,
             initial_kind,
+            must_store_start: initial_kind != InitialKind::Fixed,
             adopts_checkpoints: name.contains("adopts"),
             was_finished: name.contains("finished"),
             lineage_start,

@@ -657,6 +657,26 @@ async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one()
 
 // Z1, H7
 #[tokio::test(start_paused = true)]
+async fn a_sink_without_a_position_goes_back_to_the_start_of_a_recreated_stream() {
+    let ago = || hiding_losses().initial_position(KinesisPosition::ago(seconds(10)));
+    for stream in [hiding_losses, ago] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = Harness::new(&["a"]);
+            let without_position = target.backup();
+            target.serve(&harness, stream(), || (), plain).await.unwrap();
+            harness.kinesis.recreate(&["a"]);
+            harness.kinesis.put("a", 10);
+            for sink in [target, without_position] {
+                sleep(seconds(60)).await;
+                sink.serve(&harness, stream(), || (), plain).await.unwrap();
+                assert_eq!(sink.tally(&[range("a'", 0..10)]).await, EACH_ONCE, "{kind}, {:?}", stream());
+            }
+        }
+    }
+}
+
+// Z1, H7
+#[tokio::test(start_paused = true)]
 async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before_it() {
     for (recreates, stops_after) in
         sampled(3, [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25))))
