@@ -192,6 +192,10 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     // A record is not late for as long as a chunk may hold it on purpose.
     let within = match plan.sink {
         Sink::ChunkPositions(chunking) if is_held => within + chunking.wait,
+        // The wait for a dead letter counts from when the chunk with the last older record of any shard is written.
+        Sink::ChunkPositions(chunking) | Sink::ProcessChunks(chunking) if lock(&world.obstructed).fails_letters() => {
+            within + chunking.wait
+        }
         _ => within,
     };
     let advanced = match item {
