@@ -69,7 +69,31 @@ fn draw_trouble(rng: &mut Rng, steps: &[Step]) -> (Load, Trouble) {
     (load, Trouble { calls, place, from: *rng.pick(&[0, 0, 3_000]) })
 }
 
+/// Whether a channel keeps `map_retrying` from learning of a later keyed step, which the library refuses (A16).
+fn hides_keyed_step(scene: &Scene) -> bool {
+    let (mut has_lookup, mut is_hidden) = (false, false);
+    for step in &scene.steps {
+        match step {
+            Step::MapRetrying(_) => has_lookup = true,
+            Step::Channel(_) => is_hidden |= has_lookup,
+            Step::BufferByKey(_) if is_hidden => return true,
+            Step::BufferByKey(_) | Step::Resequence => (has_lookup, is_hidden) = (false, false),
+            _ => {}
+        }
+    }
+    is_hidden && matches!(scene.sink, Sink::HandleInKeyOrder(_) | Sink::BufferByKey(_))
+}
+
 fn draw(rng: &mut Rng) -> Scene {
+    loop {
+        let scene = draw_scene(rng);
+        if !hides_keyed_step(&scene) {
+            return scene;
+        }
+    }
+}
+
+fn draw_scene(rng: &mut Rng) -> Scene {
     let troubled = 1 + rng.index(2);
     let mut steps = Vec::new();
     for _ in 0..rng.below(4) {
