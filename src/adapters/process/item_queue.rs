@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use super::search::SearchHistory;
 use crate::{
     adapters::batches::batch::Batch,
     delivery::{
@@ -45,12 +44,12 @@ impl<T> ItemQueue<T> {
     }
 
     /// Returns how many of the first `max_items` items may share a call. A probe has a call of its own, and items that
-    /// have failed alone share calls only with each other.
-    pub(super) fn call_len(&self, max_items: usize, history: &SearchHistory) -> usize {
+    /// have failed alone share a call only with each other, up to `max_retries` of them.
+    pub(super) fn call_len(&self, max_items: usize, max_retries: usize) -> usize {
         let Some(first) = self.first() else { return 0 };
         let max_items = match first {
             _ if first.is_probe() => 1,
-            _ if first.has_failed_alone() => max_items.min(history.max_retries()),
+            _ if first.has_failed_alone() => max_items.min(max_retries),
             _ => max_items,
         };
         let joins = |item: &&Delivery<T>| !item.is_probe() && item.has_failed_alone() == first.has_failed_alone();

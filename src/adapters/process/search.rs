@@ -85,7 +85,7 @@ impl SearchHistory {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Phase {
+enum SearchPhase {
     #[default]
     Inactive,
     /// A call of `failed` items has failed, and the first `suspects` items of the batch are what is left of it.
@@ -97,7 +97,7 @@ enum Phase {
 /// The search in one batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Search {
-    phase: Phase,
+    phase: SearchPhase,
     /// The number of items written since the last bad item, or since the start of the batch.
     good_run: usize,
     /// Whether the last call that was halved has timed out.
@@ -107,32 +107,32 @@ pub(super) struct Search {
 impl Search {
     /// Returns whether the calls are smaller than they could be because of a failure.
     pub(super) fn is_active(&self) -> bool {
-        self.phase != Phase::Inactive
+        self.phase != SearchPhase::Inactive
     }
 
     /// Returns whether the cause of the last failure is still unknown.
     pub(super) fn is_halving(&self) -> bool {
-        matches!(self.phase, Phase::Halving { .. })
+        matches!(self.phase, SearchPhase::Halving { .. })
     }
 
     /// Returns the number of leading items among which the cause of the last failure must be, and at least 1.
     pub(super) fn suspects(&self) -> usize {
-        if let Phase::Halving { suspects, .. } = self.phase { suspects } else { 1 }
+        if let SearchPhase::Halving { suspects, .. } = self.phase { suspects } else { 1 }
     }
 
     /// Returns the maximum size of the next call.
     pub(super) fn max_items(&self, history: &SearchHistory) -> usize {
         let size = match self.phase {
-            Phase::Inactive => return history.limit.max_items(),
+            SearchPhase::Inactive => return history.limit.max_items(),
             // The size may be the only cause, so go on with full calls.
-            Phase::Halving { failed, .. } if history.limit.fits().is_some_and(|fits| fits < failed) => failed - 1,
+            SearchPhase::Halving { failed, .. } if history.limit.fits().is_some_and(|fits| fits < failed) => failed - 1,
             // Once the first half is written, a bad item must be in the second, so a call for all of that is wasted.
             // But after a passing fault, that call is the only one needed.
-            Phase::Halving { failed, suspects, .. } if suspects == failed || history.has_bad_items => {
+            SearchPhase::Halving { failed, suspects, .. } if suspects == failed || history.has_bad_items => {
                 suspects.div_ceil(2)
             }
-            Phase::Halving { suspects, .. } => suspects,
-            Phase::Resuming { size } => size,
+            SearchPhase::Halving { suspects, .. } => suspects,
+            SearchPhase::Resuming { size } => size,
         };
         size.min(history.limit.max_items_in_search())
     }
@@ -142,13 +142,13 @@ impl Search {
             SearchEvent::Halved { sent, has_timed_out } => {
                 self.has_timed_out = has_timed_out;
                 history.limit.on_failed(sent);
-                self.phase = Phase::Halving { failed: sent, suspects: sent, largest_written: 0 };
+                self.phase = SearchPhase::Halving { failed: sent, suspects: sent, largest_written: 0 };
             }
             SearchEvent::Written(items) => self.on_written(items, history),
             SearchEvent::Failed { items, is_outage } if self.is_active() => {
                 history.has_bad_items = !is_outage;
                 // Expect the next bad item at a similar distance. In a run of bad items, each then costs a single call.
-                self.phase = Phase::Resuming { size: items.max(2 * mem::take(&mut self.good_run)) };
+                self.phase = SearchPhase::Resuming { size: items.max(2 * mem::take(&mut self.good_run)) };
             }
             SearchEvent::Failed { .. } => {}
         }
@@ -157,11 +157,11 @@ impl Search {
     fn on_written(&mut self, items: usize, history: &mut SearchHistory) {
         self.good_run += items;
         self.phase = match self.phase {
-            Phase::Inactive => Phase::Inactive,
-            Phase::Halving { failed, suspects, largest_written } if items < suspects => {
-                Phase::Halving { failed, suspects: suspects - items, largest_written: largest_written.max(items) }
+            SearchPhase::Inactive => SearchPhase::Inactive,
+            SearchPhase::Halving { failed, suspects, largest_written } if items < suspects => {
+                SearchPhase::Halving { failed, suspects: suspects - items, largest_written: largest_written.max(items) }
             }
-            Phase::Halving { failed, largest_written, .. } => {
+            SearchPhase::Halving { failed, largest_written, .. } => {
                 history.has_bad_items = false;
                 history.on_passing_fault();
                 let written = largest_written.max(items).min(failed - 1);
@@ -170,15 +170,15 @@ impl Search {
                 } else {
                     history.limit.on_too_large(failed, written);
                 }
-                Phase::Inactive
+                SearchPhase::Inactive
             }
-            Phase::Resuming { size } => Phase::Resuming { size: size.max(2 * items) },
+            SearchPhase::Resuming { size } => SearchPhase::Resuming { size: size.max(2 * items) },
         };
     }
 
     /// Ends the search, because items were removed from the batch and may include the cause.
     pub(super) fn reset(&mut self) {
-        self.phase = Phase::Inactive;
+        self.phase = SearchPhase::Inactive;
     }
 }
 

@@ -293,7 +293,8 @@ impl<T> SubBatches<T> {
             return SubBatchStep::Done;
         };
         let size = self.retried_items.unwrap_or_else(|| self.search.max_items(history));
-        let mut len = self.queued.call_len(size.min(max_items).min(self.overload.max_items(capacity)), history);
+        let mut len =
+            self.queued.call_len(size.min(max_items).min(self.overload.max_items(capacity)), history.max_retries());
         if first.stage() == ResequenceStage::SINK {
             len = self.queued.whole_records_len(len);
         }
