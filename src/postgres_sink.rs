@@ -94,7 +94,8 @@ impl PostgresSink {
         Self::from_address(Address::parse(connection)?, positions)
     }
 
-    /// Creates a sink like [`new`](Self::new), from a configuration instead of a connection string.
+    /// Creates a sink like [`new`](Self::new), from a configuration instead of a connection string. Its SSL mode works
+    /// as in [`PostgresLeaseStore::from_config`](crate::PostgresLeaseStore::from_config).
     ///
     /// # Errors
     ///

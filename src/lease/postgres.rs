@@ -69,11 +69,12 @@ const MAX_WRITE_ATTEMPTS: u32 = 5;
 ///
 /// # TLS
 ///
-/// With the cargo feature `postgres-tls`, `sslmode` and `sslrootcert` have the same meaning as in libpq. For Amazon
-/// RDS, end the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`. The default mode, `prefer`, verifies
-/// nothing unless there are root certificates, and also accepts a server without TLS. [`new`](Self::new) lists all
-/// modes. Without the feature and without [`tls`](Self::tls), connections are not encrypted, and a mode that requires
-/// TLS fails.
+/// By default, the store logs in only over TLS, after it has verified the server's certificate and host name. A server
+/// on loopback or a Unix socket is exempt. For Amazon RDS, end the URL with `?sslrootcert=global-bundle.pem`. If you
+/// set `sslmode`, it has the same meaning as in libpq. [`new`](Self::new) lists all modes.
+///
+/// TLS needs the cargo feature `postgres-tls`, or [`tls`](Self::tls). Without both, a connection that requires TLS
+/// fails before the password is sent.
 ///
 /// # Connections
 ///
@@ -141,9 +142,10 @@ impl PostgresLeaseStore {
     ///
     /// | `sslmode` | encrypts | verifies |
     /// |---|---|---|
+    /// | not set | always; on loopback as `prefer` does | as `verify-full` does; on loopback as `prefer` does |
     /// | `disable` | no | nothing |
     /// | `allow` | if the server refuses plain text | the authority, if there are roots |
-    /// | `prefer`, the default | unless the server refuses TLS or the handshake fails | as `allow` does |
+    /// | `prefer` | unless the server refuses TLS or the handshake fails | as `allow` does |
     /// | `require` | always | as `allow` does |
     /// | `verify-ca` | always | the authority |
     /// | `verify-full` | always | the authority and the host name |
@@ -153,8 +155,13 @@ impl PostgresLeaseStore {
     /// read again for each new connection, and so is the revocation list `~/.postgresql/root.crl`. A Unix socket never
     /// uses TLS, in any mode.
     ///
+    /// A host is *on loopback* if it is `localhost` or a loopback address, and its `hostaddr`, if any, is a loopback
+    /// address too. Another name does not count, even if it resolves to one. Each host of a list is judged separately.
+    ///
     /// The library differs from libpq in these ways:
     ///
+    /// - The default mode is `prefer` only on loopback. Elsewhere it verifies the server, against the system's roots if
+    ///   there is neither `sslrootcert` nor `root.crt`.
     /// - If `sslrootcert` names a file that does not exist, that is an error in every mode.
     /// - These certificates are refused, with an error that gives the reason:
     ///   - an X.509 version 1 certificate, if there are roots or the server supports only TLS 1.2;
@@ -178,6 +185,10 @@ impl PostgresLeaseStore {
 
     /// Like [`new`](Self::new), but takes a [`Config`] instead of a connection string. If `config` sets no
     /// `connect_timeout`, the store uses 2 s for each host.
+    ///
+    /// A `Config` cannot tell `SslMode::Prefer` from a mode that is not set, so both select the default, which verifies
+    /// a server that is not local. `SslMode::Require` is `sslmode=require`, which verifies nothing without roots. To
+    /// use `sslrootcert` or another mode, call `new`.
     ///
     /// # Errors
     ///
@@ -206,8 +217,7 @@ impl PostgresLeaseStore {
     /// The connector alone decides which servers it trusts, so every call fails if the connection string contains
     /// `sslrootcert`, `verify-ca` or `verify-full`.
     ///
-    /// Add `sslmode=require` to the connection string, because the default, `prefer`, also accepts a server without
-    /// TLS.
+    /// Without `sslmode`, a server that offers no TLS is refused, unless it is on loopback or a Unix socket.
     pub fn tls<T>(mut self, connector: T) -> Self
     where
         T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
@@ -220,7 +230,7 @@ impl PostgresLeaseStore {
     }
 
     /// Verifies the server's certificate in every mode that uses TLS, against the system's roots unless `sslrootcert`
-    /// names other roots. This exists for the command-line tool. Applications should set `sslmode=verify-full` instead.
+    /// names other roots. This exists for the command-line tool. Applications should leave `sslmode` unset instead.
     #[cfg(feature = "postgres-tls")]
     #[doc(hidden)]
     pub fn always_verify(mut self) -> Self {

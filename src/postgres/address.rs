@@ -117,9 +117,10 @@ fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptio
         Some(_) if roots == RootCertSource::System => {
             return Err(invalid_connection_error("sslrootcert=system needs sslmode=verify-full"));
         }
+        None => SslMode::Unset,
         Some("disable") => SslMode::Disable,
         Some("allow") => SslMode::Allow,
-        Some("prefer") | None => SslMode::Prefer,
+        Some("prefer") => SslMode::Prefer,
         Some("require") => SslMode::Require,
         Some("verify-ca") => SslMode::VerifyCa,
         Some(_) => {
@@ -166,7 +167,7 @@ mod tests {
     fn the_options_of_tls_are_taken_out_of_both_forms() {
         let file = |name: &str| RootCertSource::File(name.into());
         let table = [
-            ("postgres://u:p?w@h/d", SslMode::Prefer, RootCertSource::Default),
+            ("postgres://u:p?w@h/d", SslMode::Unset, RootCertSource::Default),
             ("postgres://u:p?w@h/d?sslmode=verify-full&sslrootcert=a%20b.pem", SslMode::VerifyFull, file("a b.pem")),
             ("postgresql://u:p?w@h?sslrootcert=system&dbname=d&", SslMode::VerifyFull, RootCertSource::System),
             (
@@ -179,7 +180,7 @@ mod tests {
                 SslMode::VerifyCa,
                 file("'a b"),
             ),
-            (r" sslrootcert=a\ b user=u password=p?w host=h dbname=d ", SslMode::Prefer, file("a b")),
+            (r" sslrootcert=a\ b user=u password=p?w host=h dbname=d ", SslMode::Unset, file("a b")),
         ];
         let rest: Config = "user=u password=p?w host=h dbname=d".parse().unwrap();
         for (connection, mode, roots) in table {
@@ -222,6 +223,6 @@ mod tests {
     #[test]
     fn a_password_that_looks_like_an_option_stays_whole() {
         let Address { config, ssl, .. } = Address::parse("host=h password='a sslmode=disable'").unwrap();
-        assert_eq!((config.get_password(), ssl.mode), (Some(&b"a sslmode=disable"[..]), SslMode::Prefer));
+        assert_eq!((config.get_password(), ssl.mode), (Some(&b"a sslmode=disable"[..]), SslMode::Unset));
     }
 }

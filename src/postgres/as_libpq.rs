@@ -87,6 +87,7 @@ fn destination(Address { config, ssl, .. }: &Address) -> [(&'static str, String)
         Host::Unix(path) => path.display().to_string(),
     };
     let mode = match ssl.mode {
+        SslMode::Unset => String::new(),
         SslMode::VerifyCa => "verify-ca".into(),
         SslMode::VerifyFull => "verify-full".into(),
         mode => format!("{mode:?}").to_lowercase(),
@@ -106,7 +107,6 @@ fn destination(Address { config, ssl, .. }: &Address) -> [(&'static str, String)
 fn effective(options: &Options, key: &str) -> String {
     let port = |port: &str| if port.is_empty() { "5432".into() } else { port.parse::<u16>().unwrap_or(0).to_string() };
     match (key, options.get(key).map_or("", String::as_str)) {
-        ("sslmode", "") => "prefer".into(),
         ("port", ports) if !ports.is_empty() => ports.split(',').map(port).collect::<Vec<_>>().join(","),
         (_, value) => value.into(),
     }

@@ -105,13 +105,9 @@ pub(crate) struct LoginConfig {
 }
 
 impl LoginConfig {
-    /// Creates a login configuration, and validates the lists of hosts and ports. TLS is disabled if all hosts are Unix
-    /// sockets.
-    pub(crate) fn new(Address { config, mut ssl, .. }: Address) -> Result<Self, KinesisError> {
+    /// Creates a login configuration, and validates the lists of hosts and ports.
+    pub(crate) fn new(Address { config, ssl, .. }: Address) -> Result<Self, KinesisError> {
         let hosts = split_by_host(&config).map_err(address::invalid_connection_error)?;
-        if hosts.iter().all(is_unix_socket) {
-            ssl.mode = ssl_options::SslMode::Disable;
-        }
         Ok(Self { hosts: hosts.into(), preferred_host: Arc::default(), ssl, transport: None, password: None })
     }
 
@@ -154,18 +150,20 @@ impl LoginConfig {
     ///
     /// The first host to try is the last host that worked, or a random host with `load_balance_hosts=random`.
     async fn connect(self) -> Result<OpenClient, PostgresFailure> {
-        let (password, transport) = (self.fetch_password().await?, self.resolve_transport().await?);
+        let password = self.fetch_password().await?;
         let first = match self.hosts[0].get_load_balance_hosts() {
             LoadBalanceHosts::Random => usize::from(RandomState::new().hash_one(()).to_ne_bytes()[0]),
             _ => self.preferred_host.load(Ordering::Relaxed),
         };
         let mut failures = Vec::new();
         for index in (first..first + self.hosts.len()).map(|index| index % self.hosts.len()) {
-            match self.connect_to(self.hosts[index].clone(), password.as_deref(), &*transport).await {
+            match self.connect_to(self.hosts[index].clone(), password.as_deref()).await {
                 Ok(connection) => {
                     self.preferred_host.store(index, Ordering::Relaxed);
                     return Ok(connection);
                 }
+                // Every host has the same roots, and another host's failure would hide this one.
+                Err(failure @ PostgresFailure::TlsRoots(_)) => return Err(failure),
                 Err(failure) => failures.push(failure),
             }
         }
@@ -182,16 +180,16 @@ impl LoginConfig {
     /// Selects the transport: the user's TLS connector, plain text if TLS is disabled, or else the built-in connector.
     ///
     /// Fails if a user's connector is combined with options that require verification, because it would ignore them.
-    async fn resolve_transport(&self) -> Result<Arc<dyn Transport>, PostgresFailure> {
+    async fn resolve_transport(&self, ssl: &SslOptions) -> Result<Arc<dyn Transport>, PostgresFailure> {
         match &self.transport {
-            Some(_) if self.ssl.requires_verification() => Err(PostgresFailure::TlsRoots(
+            Some(_) if ssl.requires_verification() => Err(PostgresFailure::TlsRoots(
                 "a connector in tls() decides alone which servers it trusts, so it would ignore sslrootcert, verify-ca \
                  and verify-full: remove tls(), or give the roots to the connector and set sslmode=require"
                     .into(),
             )),
             Some(custom) => Ok(Arc::clone(custom)),
-            None if self.ssl.mode == ssl_options::SslMode::Disable => Ok(Arc::new(NoTls)),
-            None => built_in_transport(self.ssl.clone()).await,
+            None if ssl.mode == ssl_options::SslMode::Disable => Ok(Arc::new(NoTls)),
+            None => built_in_transport(ssl.clone()).await,
         }
     }
 
@@ -200,20 +198,16 @@ impl LoginConfig {
     ///
     /// If the TLS negotiation fails and `sslmode` has a fallback, this retries once with TLS switched on or off. If a
     /// fallback to plain text is refused for the same kind of reason, the error of the TLS attempt is returned.
-    async fn connect_to(
-        &self,
-        mut host: Config,
-        password: Option<&[u8]>,
-        transport: &dyn Transport,
-    ) -> Result<OpenClient, PostgresFailure> {
+    async fn connect_to(&self, mut host: Config, password: Option<&[u8]>) -> Result<OpenClient, PostgresFailure> {
+        let ssl = self.ssl.for_host(&host);
+        let transport = self.resolve_transport(&ssl).await?;
         if let Some(password) = password {
             host.password(password);
         }
         let limit = host.get_connect_timeout().copied().unwrap_or_default();
         let limit = if self.hosts.len() == 1 { limit.max(LOGIN_TIMEOUT) } else { limit };
         let is_built_in = cfg!(feature = "postgres-tls") && self.transport.is_none();
-        let (first, fallback) =
-            if is_unix_socket(&host) { (SslMode::Disable, None) } else { self.ssl.modes_to_try(is_built_in) };
+        let (first, fallback) = ssl.modes_to_try(is_built_in);
         let connect = |mode: SslMode| transport.connect(host.clone().ssl_mode(mode).to_owned());
         let connect_with_fallback = async {
             match (connect(first).await, fallback) {
@@ -245,11 +239,6 @@ async fn built_in_transport(options: SslOptions) -> Result<Arc<dyn Transport>, P
 #[cfg(not(feature = "postgres-tls"))]
 fn built_in_transport(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, PostgresFailure>> {
     std::future::ready(Ok(Arc::new(NoTls)))
-}
-
-/// Returns whether a single-host configuration connects through a Unix socket, for which libpq ignores `sslmode`.
-fn is_unix_socket(host: &Config) -> bool {
-    host.get_hostaddrs().is_empty() && !matches!(host.get_hosts(), [Host::Tcp(_)])
 }
 
 /// Splits `config` into one configuration per host. The error describes what is wrong with the hosts.

@@ -28,6 +28,12 @@ const TOO_MANY_CLIENTS: &str = "PgBouncer has too many clients: raise max_client
 const TOO_MANY_CONNECTIONS: &str = "the server has too many connections: lower max_connections(), or use PgBouncer";
 const STATEMENT_MODE: &str = "PgBouncer is in statement mode, which refuses the transaction that each write needs: set \
                               its pool_mode to transaction or session";
+const CLIENT_WITHOUT_TLS: &str = "TLS needs a connector in tls(), or the cargo feature postgres-tls, with sslrootcert \
+                                  if the system does not trust the server. To send the password and all data in plain \
+                                  text, set sslmode=disable";
+const SERVER_WITHOUT_TLS: &str = "the server offers no TLS: enable it, and set sslrootcert if the system does not \
+                                  trust its certificate. To send the password and all data in plain text, set \
+                                  sslmode=disable";
 const AT_SIGN_IN_PATH: &str = "The database in the URL has an `@`, so it may be the end of a password, and no message \
                                of the server is shown: write `/` in a password as `%2F`, and `@` as `%40`";
 
@@ -160,7 +166,8 @@ pub(super) fn is_tls_negotiation_error(error: &Error) -> bool {
 fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
     let contains_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     let needs_tls = "the server refuses a connection without TLS: set sslmode=require, and enable the cargo feature \
-                     postgres-tls. If it is not meant to demand TLS, add this host to pg_hba.conf";
+                     postgres-tls. To also verify the server, set sslmode=verify-full and sslrootcert instead. If it \
+                     is not meant to demand TLS, add this host to pg_hba.conf";
     let wrong_password = "the server refuses the login: check user, password and the password function, if any";
     Some(match code {
         "28000" if contains_any(&["no encryption", "SSL off", "insecure"]) => (Unusable, needs_tls),
@@ -181,12 +188,8 @@ fn diagnose_login(code: &str, text: &str) -> Option<Diagnosis> {
         "" if contains_any(&["password missing"]) => {
             (Credentials, "the server demands a password: put it into the connection string, or call password()")
         }
-        "" if contains_any(&["no TLS implementation"]) => {
-            (Unusable, "TLS needs the cargo feature postgres-tls, or a connector in tls()")
-        }
-        "" if contains_any(&["does not support TLS"]) => {
-            (Unusable, "the server offers no TLS: enable it, or change sslmode")
-        }
+        "" if contains_any(&["no TLS implementation"]) => (Unusable, CLIENT_WITHOUT_TLS),
+        "" if contains_any(&["does not support TLS"]) => (Unusable, SERVER_WITHOUT_TLS),
         "" if contains_any(&["did not use channel binding"]) => (
             Unusable,
             "channel_binding=require needs TLS and a login with scram-sha-256: enable both, or remove the option",
@@ -211,16 +214,17 @@ fn diagnose_certificate(text: &str) -> &'static str {
         ("CaUsedAsEndEntity", "the certificate of the server is marked as an authority: issue it again with CA:FALSE"),
         (
             "not valid for name",
-            "the certificate does not name the host: correct the host, or use sslmode=verify-ca. A wildcard or an IP \
-             address counts only as a subject alternative name",
+            "the certificate does not name the host: correct the host, or use sslmode=verify-ca with sslrootcert. A \
+             wildcard or an IP address counts only as a subject alternative name",
         ),
         (
             "invalid dns name",
             "the host is neither a DNS name nor an IP address, and TLS needs one: give the address of the server as \
-             the host, with sslmode=verify-ca",
+             the host, with sslmode=verify-ca and sslrootcert",
         ),
     ];
-    let other = "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls()";
+    let other = "a certificate is not accepted: check the host name, and set sslrootcert or the roots of tls(). \
+                 Without sslmode, every server that is not local is verified";
     reasons.into_iter().find(|(phrase, _)| text.contains(phrase)).map_or(other, |(_, reason)| reason)
 }
 

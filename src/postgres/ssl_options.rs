@@ -1,12 +1,18 @@
-//! Interprets `sslmode` and `sslrootcert` as libpq does. The logic is pure.
+//! Interprets `sslmode` and `sslrootcert` as libpq does, but with a safe default mode. The logic is pure.
 
-use std::path::PathBuf;
+use std::{net::IpAddr, path::PathBuf};
 
-use tokio_postgres::config::SslMode as Wire;
+use tokio_postgres::{
+    Config,
+    config::{Host, SslMode as Wire},
+};
 
 /// The value of `sslmode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SslMode {
+    /// Like `VerifyFull`, but falls back to the system's roots, and leaves the verification to a user's connector.
+    /// [`SslOptions::for_host`] replaces it for a local host.
+    Unset,
     Disable,
     Allow,
     Prefer,
@@ -37,10 +43,21 @@ impl SslOptions {
     pub(super) fn from_driver_mode(mode: Wire) -> Self {
         let mode = match mode {
             Wire::Disable => SslMode::Disable,
-            Wire::Prefer => SslMode::Prefer,
+            // The driver reports this also if no mode was set.
+            Wire::Prefer => SslMode::Unset,
             _ => SslMode::Require,
         };
         Self { mode, roots: RootCertSource::Default, always_verifies: false }
+    }
+
+    /// Returns the options that apply to `host`, a configuration with a single host.
+    pub(super) fn for_host(&self, host: &Config) -> Self {
+        let mode = match self.mode {
+            _ if is_unix_socket(host) => SslMode::Disable,
+            SslMode::Unset if is_loopback(host) => SslMode::Prefer,
+            mode => mode,
+        };
+        Self { mode, ..self.clone() }
     }
 
     /// Returns whether the options require certificate verification, which only the built-in connector can guarantee.
@@ -59,9 +76,27 @@ impl SslOptions {
             SslMode::Disable => (Wire::Disable, None),
             SslMode::Allow => (Wire::Disable, Some(Wire::Require)),
             SslMode::Prefer => (Wire::Prefer, (is_built_in && !self.always_verifies).then_some(Wire::Disable)),
-            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Wire::Require, None),
+            SslMode::Unset | SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Wire::Require, None),
         }
     }
+}
+
+/// Returns whether a single-host configuration connects through a Unix socket, for which libpq ignores `sslmode`.
+fn is_unix_socket(host: &Config) -> bool {
+    host.get_hostaddrs().is_empty() && !matches!(host.get_hosts(), [Host::Tcp(_)])
+}
+
+/// Returns whether both the name and the address of a single-host configuration are on loopback.
+///
+/// No name is resolved, because whoever forges the answer could then turn the verification off. A remote name with a
+/// loopback address is a tunnel, which may not encrypt.
+fn is_loopback(host: &Config) -> bool {
+    let is_local = |address: &IpAddr| address.to_canonical().is_loopback();
+    let has_local_name = match host.get_hosts() {
+        [Host::Tcp(name)] => name.eq_ignore_ascii_case("localhost") || name.parse().as_ref().is_ok_and(is_local),
+        _ => true,
+    };
+    has_local_name && host.get_hostaddrs().iter().all(is_local)
 }
 
 #[cfg(test)]
@@ -69,9 +104,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_local_host_relaxes_an_unset_mode() {
+        let table = [
+            ("host=localhost", SslMode::Prefer),
+            ("host=LocalHost", SslMode::Prefer),
+            ("host=127.0.0.2", SslMode::Prefer),
+            ("host=::1", SslMode::Prefer),
+            ("host=::ffff:127.0.0.1", SslMode::Prefer),
+            ("host=localhost hostaddr=::1", SslMode::Prefer),
+            #[cfg(unix)]
+            ("host=/run", SslMode::Disable),
+            ("host=/run hostaddr=192.0.2.1", SslMode::Unset),
+            ("host=h", SslMode::Unset),
+            ("host=192.0.2.1", SslMode::Unset),
+            ("host=localhost.test", SslMode::Unset),
+            ("host=127.0.0.1.test", SslMode::Unset),
+            ("host=localhost hostaddr=192.0.2.1", SslMode::Unset),
+            ("host=h hostaddr=127.0.0.1", SslMode::Unset),
+            ("host=h sslmode=disable", SslMode::Disable),
+            ("host=localhost sslmode=require", SslMode::Require),
+        ];
+        for (connection, mode) in table {
+            let host: Config = connection.parse().unwrap();
+            assert_eq!(SslOptions::from_driver_mode(host.get_ssl_mode()).for_host(&host).mode, mode, "{connection}");
+        }
+    }
+
+    #[test]
     fn only_allow_and_prefer_try_a_second_way() {
         // The mode, whether it always verifies, whether the connector is built in, and the tries.
         let table = [
+            (SslMode::Unset, false, true, (Wire::Require, None)),
             (SslMode::Disable, true, true, (Wire::Disable, None)),
             (SslMode::Allow, false, true, (Wire::Disable, Some(Wire::Require))),
             (SslMode::Prefer, false, true, (Wire::Prefer, Some(Wire::Disable))),

@@ -55,6 +55,7 @@ fn verification_level(options: &SslOptions, has_roots: bool) -> Option<Verificat
         SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, RootCertSource::File(_)) => {
             has_roots.then_some(VerificationLevel::Authority)
         }
+        SslMode::Unset => Some(VerificationLevel::AuthorityAndName),
         _ if options.always_verifies => Some(VerificationLevel::AuthorityAndName),
         SslMode::VerifyFull => has_roots.then_some(VerificationLevel::AuthorityAndName),
         _ => Some(if has_roots { VerificationLevel::Authority } else { VerificationLevel::Nothing }),
@@ -89,7 +90,7 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
 }
 
 /// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, plus the
-/// system's roots with `always_verifies`.
+/// system's roots with `always_verifies`, or if neither that file nor a mode is given.
 fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
     let system_roots = || rustls_native_certs::load_native_certs().certs;
     match &options.roots {
@@ -99,7 +100,9 @@ fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, Stri
             let file = default_file("root.crt");
             let mut roots =
                 file.map_or(Ok(Vec::new()), |file| read_pem_certificates(&file, &file.display().to_string()))?;
-            roots.extend(options.always_verifies.then(system_roots).into_iter().flatten());
+            if options.always_verifies || roots.is_empty() && options.mode == SslMode::Unset {
+                roots.extend(system_roots());
+            }
             Ok(roots)
         }
     }
@@ -238,6 +241,7 @@ mod tests {
         );
         // Without roots; with a file; and both if it always verifies.
         let table = [
+            (SslMode::Unset, [all, all, all, all]),
             (SslMode::Allow, [nothing, authority, all, all]),
             (SslMode::Prefer, [nothing, authority, all, all]),
             (SslMode::Require, [nothing, authority, all, all]),

@@ -18,6 +18,7 @@ use crate::log;
 mod addresses;
 mod anywhere;
 mod conflicts;
+mod default_mode;
 mod format;
 mod job;
 mod limits;

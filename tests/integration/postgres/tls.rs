@@ -69,6 +69,60 @@ async fn each_mode_means_what_it_means_in_libpq() {
     check_as_libpq(&server, &[("localhost", "", None), ("localhost", "sslrootcert={home}/other.crt", None)]).await;
 }
 
+/// A server that admits only TLS, with a certificate for `one.db.test` from the authority `root.crt`.
+fn remote_server() -> Server {
+    Server::with_only_tls(&[OWN_AUTHORITY[0], &OWN_AUTHORITY[1].replace("localhost", "one.db.test")])
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn without_a_mode_the_authority_and_the_name_of_a_remote_server_are_verified() {
+    let server = remote_server();
+    let table = [
+        ("one.db.test", "", Some("sslrootcert")),
+        ("one.db.test", "", Some("sslmode")),
+        ("one.db.test", "sslrootcert={home}/root.crt", None),
+        ("two.db.test", "sslrootcert={home}/root.crt", Some("not valid for name")),
+        ("two.db.test", "sslmode=verify-ca&sslrootcert={home}/root.crt", None),
+        ("two.db.test", "sslmode=require", None),
+        ("two.db.test", "sslmode=prefer", None),
+    ];
+    for (host, options, refusal) in table {
+        check(&server, host, &format!("hostaddr=127.0.0.1&{options}"), refusal).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL's programs"]
+async fn without_a_mode_the_roots_are_those_of_root_crt_or_else_those_of_the_system() {
+    if let Ok(port) = env::var(PORT_OF_CHILD) {
+        let connection = format!("host=one.db.test hostaddr=127.0.0.1 port={port} user=postgres");
+        let store = PostgresLeaseStore::new(&connection, "leases").unwrap().create_if_missing();
+        println!("{:?}", store.leases("default", "stream").await.map_err(|error| chain(&error)));
+        return;
+    }
+    let server = remote_server();
+    server.openssl("req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=other -keyout other.key -out other.crt");
+    fs::create_dir(server.file(".postgresql")).unwrap();
+    let table = [
+        (None, "root.crt", "Ok([])"),
+        (None, "other.crt", "UnknownIssuer"),
+        (Some("root.crt"), "other.crt", "Ok([])"),
+        (Some("other.crt"), "root.crt", "UnknownIssuer"),
+    ];
+    for (of_user, of_system, expected) in table {
+        if let Some(file) = of_user {
+            fs::copy(server.file(file), server.file(".postgresql/root.crt")).unwrap();
+        }
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.args(["--ignored", "--nocapture", "without_a_mode_the_roots_are_those_of_root_crt"]);
+        child.env("HOME", server.file("")).env("SSL_CERT_FILE", server.file(of_system));
+        let output = child.env(PORT_OF_CHILD, server.port.to_string()).output().unwrap();
+        let said = String::from_utf8(output.stdout).unwrap();
+        assert!(said.contains(expected), "{of_user:?}, {of_system}: {said}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL's programs"]
 async fn no_mode_that_demands_tls_falls_back_to_plain_text() {
@@ -123,7 +177,7 @@ async fn a_certificate_that_only_libpq_accepts_is_refused_with_the_true_reason()
 }
 
 /// The variable that gives a child process its port.
-const PORT_OF_CHILD: &str = "KINESIS_STREAM_REVOKED_PORT";
+const PORT_OF_CHILD: &str = "KINESIS_STREAM_CHILD_PORT";
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL's programs"]
