@@ -25,14 +25,15 @@ pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
                 "permission denied: this process has to read and write the file and its folder"
             }
             ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
-                "that is not a file of leases, or it is damaged: name another file, or restore a copy. Without a copy, remove \
-                 it: the consumer then begins where a new one does"
+                "that is not a file of leases, or it is damaged: name another file, or restore a copy. Removing it can \
+                 skip records, because the consumer then begins where a new one does"
             }
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "the disk is full: make room, and the store continues",
             _ => "the disk failed",
         },
         Error::Corrupted(_) => {
-            "it is damaged: restore a copy. Without a copy, remove it: the consumer then begins where a new one does"
+            "it is damaged: restore a copy. Removing it can skip records, because the consumer then begins where a new \
+             one does"
         }
         Error::UpgradeRequired(_) => "a version of the database that is too old wrote it",
         _ => "the database failed",

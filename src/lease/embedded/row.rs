@@ -48,7 +48,7 @@ pub(super) enum RowDecodeError {
         "it has a field {0} that this program does not know: use the newer version of kinesis-stream that wrote it"
     )]
     UnknownField(u8),
-    #[error("it is damaged")]
+    #[error("it is damaged: restore a copy of the file, because removing the file can skip records")]
     Damaged,
 }
 

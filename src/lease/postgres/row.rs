@@ -73,7 +73,7 @@ fn get_column<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, Strin
 }
 
 fn malformed_column(column: &str) -> String {
-    format!("the column {column} is malformed or has another type; correct it, or delete the row")
+    format!("the column {column} is malformed or has another type; fix the row, because deleting it can skip records")
 }
 
 /// Encodes `checkpoint` as text. Fails if the text could not be parsed back, because the sequence number is not all
@@ -127,6 +127,12 @@ mod tests {
             assert_eq!(checkpoint_text(&checkpoint).unwrap(), text);
             assert_eq!(parse_checkpoint(text), Some(checkpoint));
         }
+    }
+
+    #[test]
+    fn the_error_for_a_malformed_column_advises_against_deleting_the_row() {
+        let said = malformed_column("parents");
+        assert!(said.ends_with("; fix the row, because deleting it can skip records"), "{said}");
     }
 
     #[test]

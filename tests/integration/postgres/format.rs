@@ -271,5 +271,6 @@ async fn a_malformed_edit_is_refused_by_the_table_or_holds_back_its_row_alone() 
         assert_eq!((leases.rows.len(), leases.unreadable.len()), (4, 1));
         let error = &leases.unreadable[0].error;
         assert!(error.kind() == StoreErrorKind::UnreadableRow && error.to_string().contains(cause), "{error}");
+        assert!(error.to_string().contains("; fix the row"), "{error}");
     }
 }

@@ -1,11 +1,16 @@
 //! Failures of the disk, the file and a row, and their texts.
 
-use std::{fs, sync::Arc};
+use std::{fs, io, path::Path, sync::Arc};
 
 use redb::{Database, TableDefinition};
 
 use super::{
-    super::{EmbeddedLeaseStore, failure, file::LeaseFile, row::encode, table_transaction},
+    super::{
+        EmbeddedLeaseStore, failure,
+        file::LeaseFile,
+        row::{RowDecodeError, encode},
+        table_transaction,
+    },
     after,
     disk::{Disk, Folder, SyncBehavior, on},
     held, leases, take_of, taken,
@@ -170,4 +175,21 @@ fn shard_ids_are_ordered_as_text_in_the_file_too() {
         leases(&store).await
     });
     assert_eq!(found.into_iter().map(|row| row.key.shard).collect::<Vec<_>>(), shards);
+}
+
+#[test]
+fn only_an_error_about_damage_warns_that_removing_the_file_can_skip_records() {
+    let (path, key) = (Path::new("leases.redb"), take_of(0).key);
+    let of_io = |kind: io::ErrorKind| failure::database_error(path, redb::Error::Io(kind.into()));
+    let table = [
+        (failure::unreadable_row_error(path, &key, RowDecodeError::Damaged), true),
+        (failure::database_error(path, redb::Error::Corrupted(String::new())), true),
+        (of_io(io::ErrorKind::InvalidData), true),
+        (failure::unreadable_row_error(path, &key, RowDecodeError::NewerVersion(2)), false),
+        (of_io(io::ErrorKind::StorageFull), false),
+    ];
+    for (error, is_damage) in table {
+        let said = error.to_string();
+        assert_eq!(["restore a copy", "can skip records"].map(|part| said.contains(part)), [is_damage; 2], "{said}");
+    }
 }
