@@ -52,9 +52,9 @@ Parameters:
     Default: "true"
     AllowedValues: ["true", "false"]
   ProtectLeaseTable:
-    Description: Set to true to make DynamoDB refuse the deletion of a created table, which holds all checkpoints.
+    Description: Set to false to let DynamoDB delete a created table, which holds all checkpoints.
     Type: String
-    Default: "false"
+    Default: "true"
     AllowedValues: ["true", "false"]
 
 Conditions:
@@ -94,12 +94,13 @@ Resources:
   LeaseTable:
     Type: AWS::DynamoDB::Table
     Condition: CreatesLeaseTable
-    DeletionPolicy: RetainExceptOnCreate
+    # With RetainExceptOnCreate, the rollback of a failed creation would fail at the table's protection.
+    DeletionPolicy: Retain
     UpdateReplacePolicy: Retain
     Properties:
       TableName: !Ref LeaseTableName
       BillingMode: PAY_PER_REQUEST
-      # Without the parameter, the table of an existing stack is not updated, and keeps a protection set by hand.
+      # An explicit false would update the table of an existing stack, and remove a protection set by hand.
       DeletionProtectionEnabled: !If [ProtectsLeaseTable, true, !Ref AWS::NoValue]
       KeySchema:
         - AttributeName: leaseKey

@@ -146,6 +146,10 @@ class Texts(unittest.TestCase):
         streams = [resource["Properties"] for resource in resources if resource["Type"] == "AWS::Kinesis::Stream"]
         self.assertEqual([stream["StreamEncryption"]["EncryptionType"] for stream in streams], ["KMS", "KMS"])
 
+    def test_a_rollback_does_not_try_to_delete_the_protected_table(self):
+        table = cfn_yaml.load(ROOT / "ops/cloudformation.yml")["Resources"]["LeaseTable"]
+        self.assertEqual(table["DeletionPolicy"], "Retain")
+
     def test_the_command_for_the_alarms_names_parameters_of_their_template(self):
         (names,) = re.findall(r"--parameter-overrides (.*)", (ROOT / "docs/monitoring.md").read_text())
         for name in names.split():
@@ -169,6 +173,18 @@ class Deployments(unittest.TestCase):
         consumer, _ = self.account.deploy()
         shown = re.search(r"```json\n(.*?)```", (ROOT / "docs/permissions.md").read_text(), re.DOTALL)[1]
         self.assertEqual(json.loads(shown.replace("REGION", REGION).replace("ACCOUNT", ACCOUNT)), consumer)
+
+    def is_table_protected(self):
+        table = self.account.client("dynamodb").describe_table(TableName="leases")["Table"]
+        return table.get("DeletionProtectionEnabled", False)
+
+    def test_the_lease_table_is_protected(self):
+        self.account.deploy()
+        self.assertTrue(self.is_table_protected())
+
+    def test_the_protection_can_be_declined(self):
+        self.account.deploy("--parameter-overrides", "ProtectLeaseTable=false")
+        self.assertFalse(self.is_table_protected())
 
     def test_the_policies_name_an_existing_stream_and_the_chosen_names(self):
         self.kinesis.create_stream(StreamName="tides", ShardCount=3)

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use aws_sdk_kinesis::{
     Client,
     error::ProvideErrorMetadata,
-    types::{StreamDescriptionSummary, StreamMode, StreamModeDetails},
+    types::{EncryptionType, StreamDescriptionSummary, StreamMode, StreamModeDetails},
 };
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -20,6 +20,9 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(5);
 /// immediately, while Kinesis takes several seconds.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The KMS key that AWS manages for Kinesis. It needs no set-up, and no permission to use it.
+const MANAGED_KEY: &str = "alias/aws/kinesis";
 
 /// A client that manages the streams of one account in one region.
 #[derive(Debug)]
@@ -37,6 +40,7 @@ pub(crate) struct StreamProperties {
     /// The number of open shards.
     pub(crate) shards: i32,
     pub(crate) retention_hours: i32,
+    pub(crate) encrypted: bool,
 }
 
 impl StreamProperties {
@@ -58,6 +62,7 @@ impl From<StreamDescriptionSummary> for StreamProperties {
             mode: mode.as_str().to_lowercase().replace('_', "-"),
             shards: stream.open_shard_count,
             retention_hours: stream.retention_period_hours,
+            encrypted: stream.encryption_type == Some(EncryptionType::Kms),
         }
     }
 }
@@ -116,6 +121,15 @@ impl Admin {
             sleep(poll_interval).await;
             poll_interval = MAX_POLL_INTERVAL.min(2 * poll_interval);
         }
+    }
+
+    /// Waits for a newly created stream, encrypts it with [`MANAGED_KEY`], and waits until that has taken effect.
+    pub(crate) async fn encrypt(&self, name: &str) -> Result<()> {
+        self.wait_until_active(name).await?;
+        let call = self.0.start_stream_encryption().stream_name(name);
+        call.encryption_type(EncryptionType::Kms).key_id(MANAGED_KEY).send().await?;
+        ensure!(self.wait_until_active(name).await?.encrypted, "the service accepted the call, but did not apply it");
+        Ok(())
     }
 
     /// Raises the retention period of a newly created stream from the default of 24 hours.

@@ -2,7 +2,7 @@
 
 use std::{str::FromStr, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::json;
 
@@ -19,6 +19,9 @@ pub(crate) struct CreateOptions {
     /// How long records are kept, from 24h to 365d [default: 24h]
     #[arg(long, value_name = "TIME", value_parser = parse_retention_hours)]
     retention: Option<i32>,
+    /// Do not encrypt the stream [default: encrypt it with the AWS managed key aws/kinesis]
+    #[arg(long)]
+    no_encryption: bool,
     /// Succeed if the stream exists, and leave it as it is
     #[arg(long, alias = "if-not-exists")]
     if_missing: bool,
@@ -55,7 +58,7 @@ fn parse_retention_hours(text: &str) -> Result<i32, &'static str> {
     hours.filter(|hours| (24..=8_760).contains(hours)).ok_or("expected whole hours from 24h to 365d, such as 48h or 7d")
 }
 
-/// Creates the stream, and waits until it is active.
+/// Creates and encrypts the stream, and waits until it is active.
 pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) -> Result<()> {
     let given = access.stream_name()?;
     let NewStream { name, shards } =
@@ -69,6 +72,14 @@ pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) ->
         let problem = format!("the stream {name} exists, and nothing was changed; --if-missing accepts that");
         return Err(CliError::Refused(problem).into());
     }
+    if is_new && !options.no_encryption {
+        admin.encrypt(&name).await.with_context(|| {
+            format!(
+                "{name} was created, but is not encrypted; delete it, and create it again with \
+                 kinesis:StartStreamEncryption and kinesis:DescribeStreamSummary allowed, or with --no-encryption"
+            )
+        })?;
+    }
     let mut stream = admin.wait_until_active(&name).await?;
     if let Some(hours) = options.retention.filter(|hours| is_new && *hours > stream.retention_hours) {
         admin.raise_retention(&name, hours).await?;
@@ -81,8 +92,9 @@ pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) ->
     }
     let outcome = if is_new { format!("created the stream {name}") } else { format!("the stream {name} exists") };
     let shards = output::pluralize(stream.shards.unsigned_abs().into(), "shard");
+    let encryption = if stream.encrypted { "encrypted" } else { "not encrypted" };
     Ok(output::print_line(&format!(
-        "{outcome}: {}, {shards}, keeps records for {}",
+        "{outcome}: {}, {shards}, keeps records for {}, {encryption}",
         stream.mode,
         stream.format_retention()
     ))?)
