@@ -58,7 +58,7 @@ pub(crate) use self::{
         StreamStatus, StreamSummary,
     },
     sdk::SdkService,
-    service::{ListingCursor, PutEntry, Service, StreamSize},
+    service::{ListingCursor, PutEntry, Service, StreamSize, StreamUpdate},
 };
 #[cfg(fuzzing)]
 pub(crate) use self::{

@@ -48,6 +48,10 @@ pub(crate) const MAX_WAIT_REPORT_GAP: Duration = Duration::from_secs(1);
 /// probe with or because another instance holds the shard.
 pub(crate) const FAILURE_RETENTION: Duration = Duration::from_mins(1);
 
+/// How long a failure that may clear by itself, such as an expired token, must last before it counts as needing an
+/// operator (L8). The call that would clear it may be the next listing, which comes after 10 s.
+pub(crate) const UNCERTAIN_FAILURE_GRACE: Duration = Duration::from_secs(30);
+
 /// How long a run of rejections is still reported after its last record, if the sink has accepted other records since.
 pub(crate) const REJECTION_RUN_RETENTION: Duration = Duration::from_secs(2);
 

@@ -68,6 +68,8 @@ impl DeadLetterDestination {
                 put_with_fallback(context, target_stream, &letter).await.map_err(|source| match source.kind() {
                     FailureKind::Rejected => WriteFailure::Rejected(source),
                     kind => {
+                        // Unlike a missing permission, new keys work within seconds.
+                        let kind = if source.has_unknown_credentials() { FailureKind::Credentials } else { kind };
                         let dead_letter = Arc::clone(target_stream);
                         let error = KinesisError::DeadLetter { stream, shard, sequence_number, dead_letter, source };
                         WriteFailure::Transient(kind, error)

@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, error::Error, sync::Arc, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use tokio::{select, time::Instant};
+use tokio::{
+    select,
+    time::{Instant, sleep_until},
+};
 use tracing::Instrument;
 
 use crate::{
@@ -43,6 +46,7 @@ struct DeadLetterWriter {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     destination: DeadLetterDestination,
+    encrypted_from: Option<Instant>,
     in_flight: FuturesUnordered<BoxFuture<'static, WriteResult>>,
     circuit: WriteCircuit,
     /// The records for which the user's function has panicked since its last success, as pairs of shard serial number
@@ -51,7 +55,10 @@ struct DeadLetterWriter {
 }
 
 /// Spawns the writer task if the subscription has a dead-letter destination. The task ends when the subscription ends.
-pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
+///
+/// `encrypted_from` is the time from which the dead-letter stream certainly encrypts records, if it has to. Earlier
+/// writes wait in flight, so that a close waits for them too.
+pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>, encrypted_from: Option<Instant>) {
     let Some(destination) = DeadLetterDestination::from_settings(&context.settings.retries) else { return };
     let span = tracing::error_span!(
         "dead_letters", consumer = %context.consumer, stream = %context.stream, dead_letter = %destination.name()
@@ -60,6 +67,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
         context: Arc::clone(context),
         shards: Arc::clone(shards),
         destination,
+        encrypted_from,
         in_flight: FuturesUnordered::new(),
         circuit: WriteCircuit::default(),
         panicked_records: BTreeSet::new(),
@@ -133,8 +141,12 @@ impl DeadLetterWriter {
     /// returned with the result, so that the circuit breaker counts concurrent failures only once.
     fn start_write(&self, shard: Arc<Shard>, nacked: NackedRecord, now: Instant) {
         let (context, destination) = (Arc::clone(&self.context), self.destination.clone());
+        let encrypted_from = self.encrypted_from;
         self.in_flight.push(
             async move {
+                if let Some(encrypted_from) = encrypted_from {
+                    sleep_until(encrypted_from).await;
+                }
                 let result = destination.write(&context, build_dead_letter(&context, &nacked)).await;
                 (shard, nacked, now, result)
             }

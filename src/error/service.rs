@@ -23,6 +23,8 @@ pub enum Action {
     GetRecords,
     /// `GetShardIterator`
     GetShardIterator,
+    /// `IncreaseStreamRetentionPeriod`
+    IncreaseStreamRetentionPeriod,
     /// `ListShards`
     ListShards,
     /// `PutRecord`
@@ -31,6 +33,8 @@ pub enum Action {
     PutRecords,
     /// `RegisterStreamConsumer`
     RegisterStreamConsumer,
+    /// `StartStreamEncryption`
+    StartStreamEncryption,
     /// `SubscribeToShard`
     SubscribeToShard,
 }

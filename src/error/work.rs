@@ -3,7 +3,7 @@
 
 use crate::error::{
     KinesisError,
-    service::{FailureKind, StoreError, StoreErrorKind},
+    service::{FailureKind, ServiceFailure, StoreError, StoreErrorKind},
 };
 
 /// A kind of work that a subscription does for as long as it runs, and that can fail as a whole.
@@ -39,12 +39,12 @@ impl KinesisError {
             Self::Store { source, .. } if source.kind() == StoreErrorKind::UnreadableRow => None,
             Self::Store { shard: None, source, .. } => Some((SubscriptionWork::ReadLeases, source.recovery())),
             Self::Store { shard: Some(_), source, .. } => Some((SubscriptionWork::WriteLeases, source.recovery())),
-            Self::List { source, .. } => Some((SubscriptionWork::ListShards, source.kind().recovery())),
-            Self::Read { source, .. } => Some((SubscriptionWork::ReadShards, source.kind().recovery())),
+            Self::List { source, .. } => Some((SubscriptionWork::ListShards, source.recovery())),
+            Self::Read { source, .. } => Some((SubscriptionWork::ReadShards, source.recovery())),
             Self::DeadLetter { source, .. } if source.kind() == FailureKind::NotFound => {
                 Some((SubscriptionWork::WriteDeadLetters, Recovery::NeedsOperator))
             }
-            Self::DeadLetter { source, .. } => Some((SubscriptionWork::WriteDeadLetters, source.kind().recovery())),
+            Self::DeadLetter { source, .. } => Some((SubscriptionWork::WriteDeadLetters, source.recovery())),
             Self::DeadLetterFunction { .. } => Some((SubscriptionWork::WriteDeadLetters, Recovery::Automatic)),
             _ => None,
         }
@@ -69,6 +69,21 @@ impl StoreError {
     }
 }
 
+impl ServiceFailure {
+    /// Classifies this failure by whether it can clear without an operator. `Recovery::Uncertain` means that the
+    /// credentials do not load, have expired, or are unknown to the service, as new keys are for a few seconds.
+    pub(crate) fn recovery(&self) -> Recovery {
+        if self.has_unknown_credentials() { Recovery::Uncertain } else { self.kind().recovery() }
+    }
+
+    /// Returns whether a call that prepares a subscription may succeed within a minute. An unreachable endpoint is more
+    /// often misconfigured than temporarily down, so it fails immediately after the SDK's own retries.
+    pub(crate) fn may_pass_soon(&self) -> bool {
+        matches!(self.kind(), FailureKind::Throttled | FailureKind::Unavailable)
+            || self.recovery() == Recovery::Uncertain
+    }
+}
+
 impl FailureKind {
     /// Classifies this kind of failure by whether it can clear without an operator.
     ///
@@ -85,7 +100,7 @@ impl FailureKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::service::{Action, ServiceFailure};
+    use crate::error::service::Action;
 
     // X2
     #[test]

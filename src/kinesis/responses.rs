@@ -34,6 +34,8 @@ pub(crate) enum StreamStatus {
 #[derive(Clone, Debug)]
 pub(crate) struct StreamSummary {
     pub(crate) status: StreamStatus,
+    /// Whether a change to the stream has yet to take effect. The stream is usable meanwhile.
+    pub(crate) is_updating: bool,
     pub(crate) arn: Arc<str>,
     /// When the stream was created, in Unix milliseconds.
     pub(crate) created_at: Option<i64>,
@@ -44,6 +46,8 @@ pub(crate) struct StreamSummary {
     pub(crate) ignores_keys: bool,
     /// The maximum record size that the stream accepts, in KiB.
     pub(crate) max_record_kib: Option<i32>,
+    /// The KMS key with which the stream encrypts records, or `None` if it is not encrypted.
+    pub(crate) kms_key: Option<Arc<str>>,
     /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }

@@ -21,7 +21,7 @@ use aws_sdk_kinesis::{
     error::{ProvideErrorMetadata, SdkError},
     operation::get_shard_iterator::builders::GetShardIteratorFluentBuilder,
     primitives::DateTime,
-    types::{self, RecordDistributionStrategy, ShardIteratorType},
+    types::{self, EncryptionType, RecordDistributionStrategy, ShardIteratorType},
 };
 
 use crate::{
@@ -38,8 +38,8 @@ use crate::{
     error::service::{Action, CallTarget, FailureKind, NO_CREDENTIALS, ServiceFailure},
     kinesis::{
         FetchedPage, ListedPage, ListedShard, ListingCursor, PutBatch, PutEntry, PutReceipt, PutResults, Service,
-        ServiceFuture, ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, cbor::FormatNegotiator,
-        date_header::ResponseTime, malformed::MalformedLog, spare_buffers::SpareBuffers,
+        ServiceFuture, ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, StreamUpdate,
+        cbor::FormatNegotiator, date_header::ResponseTime, malformed::MalformedLog, spare_buffers::SpareBuffers,
     },
     position::Origin,
     types::id::{SequenceNumber, ShardId},
@@ -198,13 +198,16 @@ impl Service for SdkService {
             let strategy = summary.record_distribution_strategy;
             let ignores_keys = strategy.is_some_and(|it| it != RecordDistributionStrategy::UserPartitionKey);
             let (arn, max_record_kib) = (summary.stream_arn.into(), summary.max_record_size_in_kib);
+            let is_encrypted = summary.encryption_type == Some(EncryptionType::Kms);
             Ok(StreamSummary {
                 status,
+                is_updating: summary.stream_status == types::StreamStatus::Updating,
                 arn,
                 created_at,
                 retention,
                 ignores_keys,
                 max_record_kib,
+                kms_key: if is_encrypted { summary.key_id.map(Arc::from) } else { None },
                 service_time: time.get(),
             })
         })
@@ -216,6 +219,28 @@ impl Service for SdkService {
             let call = self.client.create_stream().stream_name(stream).shard_count(saturating_i32(size.shards));
             let call = call.set_max_record_size_in_kib(size.max_record_kib);
             call.send().await.map_err(|error| self.classify_error(Action::CreateStream, error))?;
+            Ok(())
+        })
+    }
+
+    fn update<'a>(&'a self, stream: &'a str, update: &'a StreamUpdate) -> ServiceFuture<'a, ()> {
+        Box::pin(async move {
+            let action = update.action();
+            self.wait_for_credentials(action).await?;
+            let StreamParams { name, arn } = StreamParams::new(stream);
+            match update {
+                StreamUpdate::Encrypt(key) => {
+                    let call = self.client.start_stream_encryption().set_stream_name(name).set_stream_arn(arn);
+                    let call = call.encryption_type(EncryptionType::Kms).key_id(&**key);
+                    call.send().await.map_err(|error| self.classify_error(action, error))?;
+                }
+                StreamUpdate::RaiseRetention(retention) => {
+                    let hours = i32::try_from(retention.as_secs() / 3_600).unwrap_or(i32::MAX);
+                    let call = self.client.increase_stream_retention_period().set_stream_name(name).set_stream_arn(arn);
+                    let call = call.retention_period_hours(hours);
+                    call.send().await.map_err(|error| self.classify_error(action, error))?;
+                }
+            }
             Ok(())
         })
     }

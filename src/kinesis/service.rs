@@ -1,10 +1,11 @@
 //! The trait for the Kinesis calls, and its request types.
 
-use std::fmt;
+use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use crate::{
+    error::service::Action,
     kinesis::{
         cbor::PutBatch,
         fan_out::FanOutService,
@@ -30,6 +31,25 @@ pub(crate) struct StreamSize {
     pub(crate) shards: u32,
     /// The maximum record size in KiB, or `None` for the service's default.
     pub(crate) max_record_kib: Option<i32>,
+}
+
+/// A change to a setting for which CreateStream has no parameter.
+#[derive(Clone, Debug)]
+pub(crate) enum StreamUpdate {
+    /// Encrypts new records with this KMS key.
+    Encrypt(Arc<str>),
+    /// Raises the retention to this whole number of hours.
+    RaiseRetention(Duration),
+}
+
+impl StreamUpdate {
+    /// Returns the call that makes this change.
+    pub(crate) fn action(&self) -> Action {
+        match self {
+            Self::Encrypt(_) => Action::StartStreamEncryption,
+            Self::RaiseRetention(_) => Action::IncreaseStreamRetentionPeriod,
+        }
+    }
 }
 
 /// One entry of PutRecords, or the record of a PutRecord.
@@ -68,6 +88,9 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
 
     /// Calls CreateStream.
     fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()>;
+
+    /// Calls StartStreamEncryption or IncreaseStreamRetentionPeriod. The change takes effect after the call returns.
+    fn update<'a>(&'a self, stream: &'a str, update: &'a StreamUpdate) -> ServiceFuture<'a, ()>;
 
     /// Calls ListShards for one page.
     fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage>;

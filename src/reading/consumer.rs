@@ -98,8 +98,8 @@ pub(crate) async fn deregister(service: &dyn Service, stream: &str, fan_out: &Fa
     }
 }
 
-/// Polls until the consumer is active, and registers a named consumer if it is missing. Retries throttled and
-/// unavailable calls, and fails after [`ACTIVATION_TIMEOUT`].
+/// Polls until the consumer is active, and registers a named consumer if it is missing. Retries calls that may
+/// succeed soon, and fails after [`ACTIVATION_TIMEOUT`].
 async fn wait_until_active(
     service: &dyn Service,
     fan_out: &FanOut,
@@ -115,7 +115,7 @@ async fn wait_until_active(
                 let detail = format!("the consumer did not become active within {ACTIVATION_TIMEOUT:?}");
                 ServiceFailure::new(Action::DescribeStreamConsumer, FailureKind::NotReady, detail)
             }
-            Err(failure) if matches!(failure.kind(), FailureKind::Throttled | FailureKind::Unavailable) => failure,
+            Err(failure) if failure.may_pass_soon() => failure,
             Err(failure) => return Err(failure),
         };
         if Instant::now() >= deadline {

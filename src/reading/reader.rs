@@ -123,6 +123,9 @@ pub(crate) struct ShardReader {
     /// The last time that the service had reported before the current read was sent, or its fan-out subscription
     /// started.
     service_time_at_request: Option<i64>,
+    /// The estimate of the service's time when the current read was sent, or its fan-out subscription started. It
+    /// cannot be calculated afterwards, because the host may be suspended in between.
+    estimate_at_request: Option<i64>,
     /// The sink claim that must succeed before anything is read.
     pending_claim: Option<PendingSinkClaim>,
     /// The log line that is still to be written. `None` until the origin is decided, and after the line is logged.
@@ -193,6 +196,7 @@ impl ShardReader {
             resume_at: origin,
             quiet: QuietStretch::default(),
             service_time_at_request: None,
+            estimate_at_request: None,
             pending_claim: None,
             failure_streak: ReadFailureStreak::default(),
             fan_out: FanOutReaderState::default(),
@@ -401,9 +405,7 @@ impl ShardReader {
         let opened =
             read_source::open(&self.context, &self.shard.id, &self.next_origin(), self.silence_timeout()).await?;
         clock.on_response(opened.now);
-        if let Some(service_time) = opened.now {
-            clock.calibrate(service_time.0, Instant::now());
-        }
+        self.estimate_at_request = clock.lower_bound(Instant::now());
         Ok(opened)
     }
 

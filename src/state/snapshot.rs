@@ -93,5 +93,8 @@ fn failing_work(context: &SubscriptionContext, shards: &[Arc<Shard>]) -> Vec<Ong
         }
     }
     failing.extend(shards.iter().filter_map(|shard| shard.lasting_sink_failure()).max_by_key(|failure| failure.lasted));
+    for failure in &mut failing {
+        failure.needs_person &= !failure.may_still_clear(context.settings.patience);
+    }
     failing
 }

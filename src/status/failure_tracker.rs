@@ -13,8 +13,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
+    config::timing::UNCERTAIN_FAILURE_GRACE,
     error::{
         ErrorClass, KinesisError,
+        service::StoreError,
         work::{Recovery, SubscriptionWork},
     },
     status::stats::{ErrorCounts, OngoingFailure},
@@ -140,6 +142,20 @@ impl FailureTracker {
     /// Returns the last error of class `Loss`, and the time since it occurred.
     pub(crate) fn last_loss(&self, now: Instant) -> Option<(KinesisError, Duration)> {
         self.last_loss.as_ref().map(|(error, at)| (error.clone(), now - *at))
+    }
+}
+
+impl OngoingFailure {
+    /// Returns whether this failure may still clear without an operator, as one expired token does. That holds until
+    /// `UNCERTAIN_FAILURE_GRACE`, or until a shorter `patience` makes it a `Lasting` error.
+    pub(crate) fn may_still_clear(&self, patience: Duration) -> bool {
+        let may_clear = match &self.error {
+            KinesisError::Resume { source, .. } => {
+                source.downcast_ref::<StoreError>().is_some_and(|error| error.recovery() == Recovery::Uncertain)
+            }
+            error => error.interrupted_work().is_some_and(|(_, recovery)| recovery != Recovery::NeedsOperator),
+        };
+        may_clear && self.lasted < UNCERTAIN_FAILURE_GRACE.min(patience)
     }
 }
 

@@ -130,6 +130,9 @@ pub enum Health {
     Stalled(Stall),
     /// A failure needs an operator: a permission, a table, a stream or a key is missing, or a lease row is malformed or
     /// is held for another stream of the same name.
+    ///
+    /// Credentials that do not load or are not accepted count only after 30 s, or after a shorter
+    /// [`patience`](crate::KinesisStream::patience), because the next call often has valid ones.
     #[non_exhaustive]
     Denied {
         /// The last failure.

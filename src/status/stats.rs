@@ -178,7 +178,8 @@ pub struct OngoingFailure {
     /// The time since the first failure. No call of this kind has succeeded since.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub lasted: Duration,
-    /// Whether any failure during `lasted` needs an operator, such as a missing permission, table or key.
+    /// Whether any failure during `lasted` needs an operator, such as a missing permission, table or key. Refused
+    /// credentials count only once they cause [`Health::Denied`](crate::Health::Denied).
     pub needs_person: bool,
 }
 

@@ -39,6 +39,8 @@ use crate::{
     util::{clock, timer::notify_if_slow},
 };
 
+mod dead_letter_stream;
+
 /// How long `subscribe` waits for a stream to become usable, and retries transient failures.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -49,9 +51,6 @@ const SLOW_TABLE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The delay between DescribeStreamSummary calls while waiting for a stream to become active. The service allows twenty
 /// calls per second for a whole account.
 const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The default maximum record size of a Kinesis stream.
-const DEFAULT_RECORD_KIB: i32 = 1_024;
 
 /// Marks a subscription as finished on drop, if its start fails or is cancelled. Set the field to `None` to disarm it.
 struct FailedStartGuard<'a>(Option<&'a SubscriptionContext>);
@@ -97,7 +96,7 @@ pub(crate) async fn start_with(
     let (opened, pages) = mpsc::unbounded_channel();
     let (seeker, seeks) = mpsc::unbounded_channel();
     let seeker = Seeker::new(Arc::clone(&context), seeker);
-    let Some(planned) = planned else {
+    let Some((planned, encrypted_from)) = planned else {
         context.finish(CloseReport::new(&context.stream, &context.consumer), shards.totals());
         guard.0 = None;
         return Ok(Subscription::new(Arc::clone(&context), shards, pages, seeker));
@@ -105,7 +104,7 @@ pub(crate) async fn start_with(
     let (ready, first_pass) = oneshot::channel();
     let coordinator = coordinator::start(Arc::clone(&context), Arc::clone(&shards), planned, (opened, seeks), ready);
     renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
-    dead_letters::start(&context, &shards);
+    dead_letters::start(&context, &shards, encrypted_from);
     watchdog::start(&context, &shards);
     #[cfg(feature = "metrics")]
     telemetry::start(&context, &shards);
@@ -122,13 +121,14 @@ pub(crate) async fn start_with(
 }
 
 /// Checks the streams, and resolves the start and stop positions against the service's clock. Waits if the start is
-/// slightly in the future. Returns the stream information and the start positions with which the coordinator starts.
+/// slightly in the future. Returns the stream information and the start positions with which the coordinator starts,
+/// and the time from which the dead-letter stream encrypts records, if it has to.
 async fn plan_start(
     context: &SubscriptionContext,
     limiter: &DescribeLimiter,
-) -> Result<(StreamStartInfo, StartSettings), KinesisError> {
-    let start_info = prepare_streams(context, limiter).await?;
-    let service_now = start_info.present();
+) -> Result<((StreamStartInfo, StartSettings), Option<Instant>), KinesisError> {
+    let (start_info, encrypted_from) = prepare_streams(context, limiter).await?;
+    let service_now = start_info.service_now;
     let plan =
         service_now.start_settings(context.settings.start_at.clone(), context.settings.initial_position.clone())?;
     if let Some(stop_at) = context.settings.stop_at.clone() {
@@ -138,23 +138,27 @@ async fn plan_start(
         context.stop_point.get_or_init(|| stop);
     }
     sleep(service_now.time_until_start(&plan)).await;
-    Ok((start_info, plan))
+    Ok(((start_info, plan), encrypted_from))
 }
 
-/// Waits until the stream is readable, its dead-letter stream exists, and its enhanced fan-out consumer is active.
+/// Waits until the stream is readable, its dead-letter stream is usable, and its enhanced fan-out consumer is active.
 /// Creates any of these that are missing if the settings allow it (L4). Also stores the stream's ARN, retention and
 /// service time in `context`.
 async fn prepare_streams(
     context: &SubscriptionContext,
     limiter: &DescribeLimiter,
-) -> Result<StreamStartInfo, KinesisError> {
+) -> Result<(StreamStartInfo, Option<Instant>), KinesisError> {
     let create = context.settings.create_if_missing.map(|shards| StreamSize { shards, max_record_kib: None });
     let first = limiter.describe_queued(&*context.service, &context.stream).await;
-    let summary = wait_until_usable(context, limiter, &context.stream, create, first).await;
+    let summary = match first.result {
+        // Keys that no call has accepted yet are more often wrong than new.
+        Err(failure) if failure.has_unknown_credentials() => Err(failure),
+        _ => wait_until_usable(context, limiter, &context.stream, create, first).await,
+    };
     let summary = summary.map_err(|failure| KinesisError::from_stream_call(&context.stream, failure))?;
     context.key_distribution.on_described(&context.stream, &summary);
-    let StreamSummary { arn, created_at, service_time, max_record_kib, retention, .. } = summary;
-    context.arn.get_or_init(|| Arc::clone(&arn));
+    let StreamSummary { created_at, service_time, retention, .. } = summary;
+    context.arn.get_or_init(|| Arc::clone(&summary.arn));
     context.retention.at_start.get_or_init(|| retention);
     let service_now = ServiceNow::new(service_time.map(|service_time| service_time.0), clock::unix_millis());
     context.service_clock.calibrate(service_now.at_least, Instant::now());
@@ -164,19 +168,10 @@ async fn prepare_streams(
     if let Some(retention) = retention {
         check_start_age(context, RetentionWindow { now: service_now, created: created_at, retention }).await?;
     }
-    if let Some(dead_letter) = &context.settings.retries.dead_letter
-        && let Some(summary) = check_dead_letter(context, limiter, dead_letter, max_record_kib).await?
-        && let Some((dead_letter_kib, stream_kib)) = summary.max_record_kib.zip(max_record_kib)
-        && dead_letter_kib < stream_kib
-    {
-        tracing::warn!(
-            stream = %context.stream, stream_kib, %dead_letter, dead_letter_kib,
-            "the dead-letter stream takes smaller records than its source: raise its maximum record size"
-        );
-    }
+    let encrypted_from = Box::pin(dead_letter_stream::prepare(context, limiter, &summary)).await?;
     reject_switch_to_arn(context, created_at).await?;
-    consumer::initialize(context, &arn).await?;
-    Ok(StreamStartInfo::new(service_now, created_at))
+    consumer::initialize(context, &summary.arn).await?;
+    Ok((StreamStartInfo::new(service_now, created_at), encrypted_from))
 }
 
 /// Warns of a start that is older than the retention. A bounded read fails instead if the start is clearly older, and
@@ -261,45 +256,6 @@ async fn read_leases_with_retry(context: &SubscriptionContext, stream: &str) -> 
     }
 }
 
-/// Describes the dead-letter stream, and creates it if it is missing and the settings allow that. Returns `None`, with
-/// a warning, if it could not be described.
-///
-/// The credentials may allow only writes, and an outage may end before the stream is needed. So this fails only if the
-/// stream is missing, is not ready, or cannot be created.
-async fn check_dead_letter(
-    context: &SubscriptionContext,
-    limiter: &DescribeLimiter,
-    dead_letter: &Arc<str>,
-    source_record_kib: Option<i32>,
-) -> Result<Option<StreamSummary>, KinesisError> {
-    let max_record_kib = source_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
-    let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
-    let mut first = limiter.describe_cached(&*context.service, dead_letter).await;
-    // Retry a throttled call only if the stream may have to be created. A mere existence check is not worth the quota.
-    if first.is_throttled() && create.is_some() {
-        first = limiter.describe_queued(&*context.service, dead_letter).await;
-    }
-    let source = match wait_until_usable(context, limiter, dead_letter, create, first).await {
-        Ok(summary) => return Ok(Some(summary)),
-        Err(source) => source,
-    };
-    match (source.kind(), source.action()) {
-        (FailureKind::NotFound | FailureKind::NotReady, _) => Err(KinesisError::DeadLetterStream {
-            stream: Arc::clone(&context.stream),
-            dead_letter: Arc::clone(dead_letter),
-            source,
-        }),
-        (_, Action::CreateStream) => Err(KinesisError::from_stream_call(dead_letter, source)),
-        _ => {
-            tracing::warn!(
-                stream = %context.stream, %dead_letter, error = %ErrorChain(&source),
-                "it is not known whether the dead-letter stream exists"
-            );
-            Ok(None)
-        }
-    }
-}
-
 /// Waits until `stream` is active and returns its summary. If the stream does not exist and `create` is set, creates it
 /// with that size.
 ///
@@ -372,21 +328,15 @@ fn retry_delay_after(
     deadline: Instant,
     delays: &mut impl Iterator<Item = Duration>,
 ) -> Result<Duration, ServiceFailure> {
-    if !is_retryable(failure.kind()) || Instant::now() >= deadline {
+    if !failure.may_pass_soon() || Instant::now() >= deadline {
         return Err(failure);
     }
-    let message = "a call of the start failed: the library repeats it for up to a minute";
+    let message = "a call of the start failed: the library repeats it";
     let severity = context.warnings.severity(WarningCause::for_message(message).with_reason(&root_cause(&failure)));
     log_failure!(severity, stream, error = %ErrorChain(&failure), "{message}");
     context.warnings.log_repeats(Some(stream));
     let remaining = deadline.saturating_duration_since(Instant::now());
     Ok(delays.next().unwrap_or(MAX_RETRY_DELAY).min(remaining))
-}
-
-/// Returns whether a failed startup call may succeed within a minute. An unreachable endpoint is more often
-/// misconfigured than temporarily down, so it fails immediately after the SDK's own retries.
-fn is_retryable(kind: FailureKind) -> bool {
-    matches!(kind, FailureKind::Throttled | FailureKind::Unavailable | FailureKind::Credentials)
 }
 
 fn not_ready(detail: &str) -> ServiceFailure {

@@ -25,7 +25,7 @@ use crate::{
     kinesis::{
         ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutBatch,
         PutEntry, PutReceipt, PutResults, RawRecord, RegisteredConsumer, Service, ServiceFuture, ServiceTime,
-        ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, SubscribeResponse,
+        ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, StreamUpdate, SubscribeResponse,
     },
     position::Origin,
     state::{context::SubscriptionContext, verdicts::VerdictKey},
@@ -251,17 +251,23 @@ impl Service for ScriptedKinesis {
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();
         let summary = StreamSummary {
             status: StreamStatus::Usable,
+            is_updating: false,
             arn,
             created_at,
             retention,
             ignores_keys: false,
             max_record_kib: None,
+            kms_key: None,
             service_time: Some(self.now()),
         };
         async { Ok(summary) }.boxed()
     }
 
     fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> ServiceFuture<'a, ()> {
+        async { Ok(()) }.boxed()
+    }
+
+    fn update<'a>(&'a self, _stream: &'a str, _update: &'a StreamUpdate) -> ServiceFuture<'a, ()> {
         async { Ok(()) }.boxed()
     }
 

@@ -3,6 +3,7 @@
 mod abrupt_ends;
 mod behind;
 mod closing;
+mod credentials;
 #[cfg(feature = "dynamodb")]
 mod endpoints;
 mod lasting_failures;

@@ -2,6 +2,7 @@
 
 pub(super) mod exactly_once;
 mod exits;
+mod fast_clock;
 mod first_start;
 mod forced_start;
 mod from_rows;

@@ -105,9 +105,9 @@ async fn nothing_is_discarded_while_the_mode_is_not_known() {
 
 // L4
 #[tokio::test]
-async fn a_dead_letter_stream_that_takes_smaller_records_is_warned_of() {
-    for (dead_letter_kib, warnings) in [(1_024, 1), (2_048, 0), (10_240, 0)] {
-        let (logged, kinesis) = (CapturedLogs::new(), four_shards().await);
+async fn a_dead_letter_stream_that_takes_smaller_records_is_refused() {
+    for (dead_letter_kib, is_refused) in [(1_024, true), (2_048, false), (10_240, false)] {
+        let kinesis = four_shards().await;
         kinesis.create_stream("dead", 1).await;
         kinesis.faults().on(Op::DescribeStreamSummary).edit(move |described| {
             let summary = &mut described["StreamDescriptionSummary"];
@@ -115,9 +115,26 @@ async fn a_dead_letter_stream_that_takes_smaller_records_is_warned_of() {
                 if summary["StreamName"] == "dead" { dead_letter_kib } else { 2_048 }.into();
         });
         let stream = KinesisStream::reliable("s").max_attempts(1).dead_letter("dead");
-        connected(&kinesis).await.subscribe(stream).await.unwrap().close().await;
-        assert_eq!(logged.with("takes smaller records than its source").len(), warnings, "{dead_letter_kib} KiB");
+        let started = connected(&kinesis).await.subscribe(stream).await;
+        assert_eq!(started.is_err(), is_refused, "{dead_letter_kib} KiB");
     }
+}
+
+// L4
+#[tokio::test]
+async fn a_created_dead_letter_stream_is_encrypted_and_keeps_records_as_long_as_its_source() {
+    let kinesis = four_shards().await;
+    kinesis.faults().on(Op::DescribeStreamSummary).first(1).edit(|described| {
+        let summary = &mut described["StreamDescriptionSummary"];
+        summary["EncryptionType"] = "KMS".into();
+        summary["KeyId"] = "alias/aws/kinesis".into();
+        summary["RetentionPeriodHours"] = 168.into();
+    });
+    let stream = KinesisStream::reliable("s").dead_letter("dead").dead_letter_if_missing(1);
+    connected(&kinesis).await.subscribe(stream).await.unwrap().close().await;
+    let described = kinesis.client().describe_stream_summary().stream_name("dead").send().await.unwrap();
+    let summary = described.stream_description_summary.unwrap();
+    assert_eq!((summary.key_id(), summary.retention_period_hours), (Some("alias/aws/kinesis"), 168));
 }
 
 /// An account whose streams have no shards. It answers two describes a second, a tenth of the real quota.

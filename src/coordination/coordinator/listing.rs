@@ -47,6 +47,7 @@ pub(super) async fn look_up(context: &SubscriptionContext, shards: Vec<ShardId>)
         };
         tracing::debug!(%shard, error = %ErrorChain(&failure), "the lookup of an unlisted shard has failed");
         match failure.kind() {
+            _ if failure.has_unknown_credentials() => None,
             FailureKind::NotFound => Some((shard, LookupResult::NotFound)),
             FailureKind::Denied | FailureKind::Rejected | FailureKind::InvalidPosition => {
                 Some((shard, LookupResult::Inconclusive))

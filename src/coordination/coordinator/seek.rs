@@ -33,21 +33,21 @@ pub(crate) struct SeekRequest {
 pub(crate) struct StreamStartInfo {
     /// When the stream was created, in Unix milliseconds.
     created: Option<i64>,
-    service_now: ServiceNow,
-    /// When `service_now` was captured.
-    captured_at: Instant,
+    pub(crate) service_now: ServiceNow,
 }
 
 impl StreamStartInfo {
     /// Captures `service_now` as the service's current time. `created` is the stream's creation time, in Unix
     /// milliseconds.
     pub(crate) fn new(service_now: ServiceNow, created: Option<i64>) -> Self {
-        Self { created, service_now, captured_at: Instant::now() }
+        Self { created, service_now }
     }
 
-    /// Estimates the service's current time without a call, by advancing the captured time on the local clock.
-    pub(crate) fn present(&self) -> ServiceNow {
-        self.service_now.advanced_by(self.captured_at.elapsed())
+    /// Estimates the service's current time without a call, by advancing the captured time to the service clock.
+    fn present(&self, context: &SubscriptionContext) -> ServiceNow {
+        let started_at = self.service_now.at_least;
+        let now = context.service_clock.lower_bound(Instant::now()).unwrap_or(started_at);
+        self.service_now.advanced_by(Duration::from_millis(now.saturating_sub(started_at).try_into().unwrap_or(0)))
     }
 
     /// Builds the planner's start positions. Resolves the initial position and the forced start (`start_at`, which
@@ -79,15 +79,17 @@ impl StreamStartInfo {
     ) -> Result<ResolvedStart, KinesisError> {
         let needs_present = match &requested.0 {
             RequestedPosition::Ago(_) | RequestedPosition::Fixed(Position::Latest) => true,
-            RequestedPosition::Fixed(position) => !self.present().time_until(position).is_zero(),
+            RequestedPosition::Fixed(position) => !self.present(context).time_until(position).is_zero(),
         };
         let fetch_service_time = async || {
             timeout(SERVICE_TIME_TIMEOUT, context.service.describe(&context.stream)).await.ok()?.ok()?.service_time
         };
         let service_time = if needs_present { fetch_service_time().await } else { None };
         context.service_clock.on_response(service_time);
-        let service_now = service_time
-            .map_or_else(|| self.present(), |service_time| ServiceNow::new(Some(service_time.0), clock::unix_millis()));
+        let service_now = service_time.map_or_else(
+            || self.present(context),
+            |service_time| ServiceNow::new(Some(service_time.0), clock::unix_millis()),
+        );
         let position = service_now.clamp_future("position", service_now.resolve(requested))?;
         let wait = service_now.time_until(&position);
         if !wait.is_zero() {

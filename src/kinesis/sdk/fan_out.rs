@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use aws_sdk_kinesis::{
-    config::Builder,
+    config::{Builder, timeout::TimeoutConfig},
     error::ProvideErrorMetadata,
     types::{self, ShardIteratorType, StartingPosition},
 };
@@ -31,9 +31,9 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The timeout from sending SubscribeToShard until its first frame starts to arrive. The SDK's attempt timeout also
-/// applies, but only until the response head.
-const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum timeout from sending SubscribeToShard until its first frame starts to arrive. A shorter attempt timeout
+/// applies only until the response head, because an idle shard may send nothing for some seconds.
+const MIN_FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl SdkService {
     /// Returns the configuration override that gives one subscription its own HTTP client. On a shared HTTP/2
@@ -42,6 +42,13 @@ impl SdkService {
         let mut overrides = Builder::new();
         overrides.set_http_client(self.http_clients.new_pool(EVENT_SILENCE_THRESHOLD));
         overrides
+    }
+
+    /// Returns the timeout from sending SubscribeToShard until its first frame starts to arrive. There is no limit if
+    /// the user has disabled the attempt timeout.
+    fn first_frame_timeout(&self) -> Duration {
+        let attempt_timeout = self.client.config().timeout_config().and_then(TimeoutConfig::operation_attempt_timeout);
+        attempt_timeout.unwrap_or(Duration::MAX).max(MIN_FIRST_FRAME_TIMEOUT)
     }
 }
 
@@ -91,7 +98,7 @@ impl FanOutService for SdkService {
     }
 
     /// Calls SubscribeToShard once, on a dedicated connection unless the user supplied an HTTP client, and returns the
-    /// event stream. Fails if the first frame does not start within `FIRST_FRAME_TIMEOUT`.
+    /// event stream. Fails if the first frame does not start within `first_frame_timeout`.
     fn subscribe<'a>(
         &'a self,
         consumer_arn: &'a str,
@@ -108,8 +115,9 @@ impl FanOutService for SdkService {
                 let output = call.send().await.map_err(|error| self.classify_error(Action::SubscribeToShard, error))?;
                 body.events(output, self.malformed_log.clone()).await
             };
-            let Ok(events) = timeout(FIRST_FRAME_TIMEOUT, events).await else {
-                let detail = format!("no answer within {FIRST_FRAME_TIMEOUT:?}");
+            let limit = self.first_frame_timeout();
+            let Ok(events) = timeout(limit, events).await else {
+                let detail = format!("no answer within {limit:?}");
                 return Err(ServiceFailure::new(Action::SubscribeToShard, FailureKind::Unreachable, detail));
             };
             Ok(SubscribeResponse { events: events?, service_time: time.get() })
@@ -172,10 +180,11 @@ mod tests {
     use aws_smithy_eventstream::frame::write_message_to;
     use aws_smithy_types::event_stream::{Header, HeaderValue, Message};
     use futures::StreamExt;
+    use tokio::time::Instant;
 
     use super::*;
     use crate::{
-        aws::canned::Canned,
+        aws::{canned::Canned, config::with_call_timeout},
         config::wire_format::WireFormat,
         kinesis::{FanOutEvent, FanOutItem},
         types::id::SequenceNumber,
@@ -244,6 +253,24 @@ mod tests {
         for broken in [whole[..whole.len() - 1].to_vec(), whole[..3].to_vec(), damaged] {
             assert_eq!(yielded(&[whole.clone(), broken]).await, ["a", "Unreachable"]);
         }
+    }
+
+    // R11
+    #[tokio::test(start_paused = true)]
+    async fn a_subscription_without_a_response_fails_after_the_call_timeout() {
+        let subscribe = async |config| {
+            let service = SdkService::new(&config, WireFormat::Json);
+            service.subscribe(ARN, &"shard".into(), &Origin::Latest).await.unwrap_err().kind()
+        };
+        for (limit, expected) in [(None, 30), (Some(7), 7), (Some(90), 90)] {
+            let (mut config, start) = (Canned::new([]).config().build(), Instant::now());
+            if let Some(limit) = limit {
+                config = with_call_timeout(config, Duration::from_secs(limit));
+            }
+            assert_eq!((subscribe(config).await, start.elapsed().as_secs()), (FailureKind::Unreachable, expected));
+        }
+        let unlimited = Canned::new([]).config().timeout_config(TimeoutConfig::disabled()).build();
+        timeout(Duration::from_hours(2), subscribe(unlimited)).await.unwrap_err();
     }
 
     // R2, R11

@@ -75,6 +75,7 @@ impl ShardReader {
     /// resets the cursor so that the read loop resubscribes.
     pub(super) async fn next_event(&mut self) -> ReadStep {
         let sent_at = Instant::now();
+        let service_time = self.context.service_clock.lower_bound(sent_at);
         let was_queued = matches!(&self.cursor, ReadCursor::Open(ReadSource::Feed(feed)) if feed.has_next());
         let mut grant = match self.reserve_next_event().await {
             Continue(grant) => grant,
@@ -87,7 +88,7 @@ impl ShardReader {
         match event {
             Some(Ok(mut pushed)) => {
                 self.shard.update_counts(ShardCounts::clear_unanswered);
-                self.record_heartbeat(&pushed, sent_at);
+                self.record_heartbeat(&pushed, sent_at, service_time);
                 let grant = self.fill_page(&mut pushed, grant, was_queued).await;
                 self.on_event(pushed, subscribed_at, grant).await
             }
@@ -178,12 +179,12 @@ impl ShardReader {
     /// Advances the shard's time-based watermarks if `event` is a fresh heartbeat, an empty event at the tip (B8).
     ///
     /// An event for which the reader had to wait cannot have been sitting in a buffer, so it shows the tip as of
-    /// `waited_since`.
-    fn record_heartbeat(&self, event: &FanOutEvent, waited_since: Instant) {
+    /// `waited_since`. `service_time` is the estimate of the service's time that was taken then.
+    fn record_heartbeat(&self, event: &FanOutEvent, waited_since: Instant, service_time: Option<i64>) {
         const MIN_HEARTBEAT_WAIT: Duration = Duration::from_millis(50);
         let is_idle = event.records.is_empty() && event.millis_behind == 0 && event.continuation.is_some();
         let is_fresh = is_idle && waited_since.elapsed() >= MIN_HEARTBEAT_WAIT;
-        if let Some(time) = self.context.service_clock.lower_bound(waited_since).filter(|_| is_fresh) {
+        if let Some(time) = service_time.filter(|_| is_fresh) {
             self.shard.on_idle_read(self.opening.generation, time);
         }
     }

@@ -55,6 +55,7 @@ impl ShardReader {
         let sent_at = Instant::now();
         self.pacer.on_read_sent(sent_at);
         self.service_time_at_request = self.context.service_clock.last_reported();
+        self.estimate_at_request = self.context.service_clock.lower_bound(sent_at);
         self.shard.update_counts(|counts| counts.on_call_sent(sent_at, true));
         let span = traces::receive(&self.shard, self.opening.epoch);
         // The retry of a discarded response is never discarded. It has reserved all the bytes that it may return,

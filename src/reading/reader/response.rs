@@ -177,7 +177,7 @@ impl ShardReader {
     /// Removes the records beyond the stop point of a bounded read, if any. Returns the facts from which every reader,
     /// bounded or not, decides whether to continue, reopen, stop or end, together with the truncated response.
     fn cut_at_stop(&self, mut response: ReadResponse) -> (PageFacts, ReadResponse) {
-        let ReadResponse { records, next, response_lag, limit, requested_at } = &mut response;
+        let ReadResponse { records, next, response_lag, limit, .. } = &mut response;
         let fill =
             match self.context.stop_point.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
                 Some(kept) => {
@@ -193,11 +193,10 @@ impl ShardReader {
             ReadCursor::End(_) => PageLink::Children,
             ReadCursor::Open(_) | ReadCursor::Unopened | ReadCursor::AtStopPoint(_) => PageLink::Continuation,
         };
-        let clock = &self.context.service_clock;
         // A later calibration can move the clock back by a second, but other instances compare the stop time of this
         // read with their start.
-        let tip_time = clock.lower_bound(*requested_at).max(self.context.job.start.get().map(|start| start.at));
-        let now = clock.lower_bound(Instant::now());
+        let tip_time = self.estimate_at_request.max(self.context.job.start.get().map(|start| start.at));
+        let now = self.context.service_clock.lower_bound(Instant::now());
         let (next_tip_time, is_closed) = (if limit.is_some() { now } else { tip_time }, self.shard.view().is_closed());
         (
             PageFacts {

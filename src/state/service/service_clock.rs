@@ -2,6 +2,9 @@
 //!
 //! **The estimate is a lower bound.** The service reports whole seconds, and a host that was suspended undercounts the
 //! elapsed time until the clock is next calibrated. So a record never appears older than it is.
+//!
+//! **Every reported time calibrates the clock,** because a monotonic clock can run fast, by up to 7 % under WSL 2. Each
+//! listing reports a time, so the error does not accumulate: it is 0.7 s after the default `list_interval`.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -39,10 +42,12 @@ impl ServiceClock {
         self.millis_at_start.store(millis_at_start, Ordering::Relaxed);
     }
 
-    /// Stores the time that a response reported, if any, for [`last_reported`](Self::last_reported).
+    /// Calibrates the clock with the time that a response has just reported, if any, and stores that time for
+    /// [`last_reported`](Self::last_reported).
     pub(crate) fn on_response(&self, reported: Option<ServiceTime>) {
         if let Some(ServiceTime(unix_millis)) = reported {
             self.last_reported.store(unix_millis, Ordering::Relaxed);
+            self.calibrate(unix_millis, Instant::now());
         }
     }
 
@@ -54,6 +59,8 @@ impl ServiceClock {
 
     /// Returns a time that the service's clock has certainly reached, in Unix milliseconds. Returns `None` before the
     /// first calibration.
+    ///
+    /// `now` must be the present. For an earlier instant, the result would include any suspension of the host since.
     pub(crate) fn lower_bound(&self, now: Instant) -> Option<i64> {
         let millis_at_start = self.millis_at_start.load(Ordering::Relaxed);
         (millis_at_start != UNKNOWN).then(|| millis_at_start.saturating_add(self.elapsed_millis(now)))

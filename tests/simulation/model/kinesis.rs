@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use tokio::{sync::Notify, time::Duration};
 
-use self::fan_out::Consumers;
 pub(crate) use self::shown::{OnTrimmed, Written};
+use self::{fan_out::Consumers, other_streams::OtherStream};
 use super::clock::Clock;
 use crate::{
     budget::RECORD_OVERHEAD,
@@ -31,6 +31,7 @@ use crate::{
 };
 
 mod fan_out;
+mod other_streams;
 mod retention;
 mod shown;
 
@@ -68,6 +69,7 @@ struct State {
     older: usize,
     retention: Option<Duration>,
     max_record_kib: Option<i32>,
+    kms_key: Option<Arc<str>>,
     on_trimmed: OnTrimmed,
     iterators_live: Duration,
     /// The last page of a shard names its children.
@@ -85,6 +87,8 @@ struct State {
     written: Vec<Written>,
     /// Other streams that do not exist. All others do.
     lacking: BTreeSet<String>,
+    /// Other streams that were created. The rest have the settings of the stream that is read.
+    others: BTreeMap<String, OtherStream>,
 }
 
 #[derive(Debug, Default)]
@@ -116,6 +120,7 @@ impl Kinesis {
             older: 0,
             retention: None,
             max_record_kib: None,
+            kms_key: None,
             on_trimmed: OnTrimmed::Reject,
             iterators_live: Duration::from_mins(5),
             names_children: false,
@@ -126,6 +131,7 @@ impl Kinesis {
             shards,
             written: Vec::new(),
             lacking: BTreeSet::new(),
+            others: BTreeMap::new(),
         };
         Self {
             clock,
@@ -349,14 +355,9 @@ impl Kinesis {
         lock(&self.state).max_record_kib = Some(kib);
     }
 
-    /// Deletes another stream than the one that is read.
-    pub(crate) fn lacks(&self, stream: &str) {
-        lock(&self.state).lacking.insert(stream.to_owned());
-    }
-
-    /// Creates another stream than the one that is read.
-    pub(crate) fn create_other(&self, stream: &str) -> Answer<()> {
-        if lock(&self.state).lacking.remove(stream) { Ok(()) } else { Err(FailureKind::NotReady) }
+    /// Describes the stream as encrypted with this key.
+    pub(crate) fn encrypt_with(&self, key: &str) {
+        lock(&self.state).kms_key = Some(key.into());
     }
 
     pub(crate) fn describe(&self, stream: &str) -> Answer<StreamSummary> {
@@ -364,14 +365,20 @@ impl Kinesis {
             return Err(FailureKind::NotFound);
         }
         self.existing(|state| {
-            Ok(StreamSummary {
+            let summary = StreamSummary {
                 status: state.statuses.pop_front().unwrap_or(StreamStatus::Usable),
-                arn: Self::arn(),
+                is_updating: false,
+                arn: other_streams::arn_of(stream),
                 created_at: Some(state.created),
                 retention: state.retention,
                 ignores_keys: false,
                 max_record_kib: state.max_record_kib,
+                kms_key: state.kms_key.clone(),
                 service_time: self.date(),
+            };
+            Ok(match state.others.get(stream) {
+                Some(other) => other.describe(summary, self.millis()),
+                None => summary,
             })
         })
     }
@@ -489,8 +496,9 @@ impl Kinesis {
         if let Some(oracle) = &*lock(&self.oracle) {
             lock(oracle).is_dead_letter(&spent_record(key, data.clone()));
         }
-        let written = &mut lock(&self.state).written;
-        written.push(Written { stream: stream.to_owned(), key: key.to_owned(), data });
+        let State { written, others, .. } = &mut *lock(&self.state);
+        let is_encrypted = others.get(stream).is_some_and(|other| other.encrypts_at(self.millis()));
+        written.push(Written { stream: stream.to_owned(), key: key.to_owned(), data, is_encrypted });
         PutReceipt { shard: "elsewhere".into(), sequence_number: written.len().to_string().as_str().into() }
     }
 

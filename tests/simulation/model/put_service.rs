@@ -15,7 +15,7 @@ use crate::{
     kinesis::{
         ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PutBatch, PutEntry,
         PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse, StreamSize,
-        StreamStatus, StreamSummary, SubscribeResponse,
+        StreamStatus, StreamSummary, StreamUpdate, SubscribeResponse,
     },
     position::Origin,
     publishing::publisher::Publisher,
@@ -269,11 +269,13 @@ impl Service for PutService {
         let (status, arn) = (StreamStatus::Usable, "arn".into());
         let described = StreamSummary {
             status,
+            is_updating: false,
             arn,
             created_at: None,
             retention: None,
             ignores_keys,
             max_record_kib: None,
+            kms_key: None,
             service_time: None,
         };
         async { Ok(described) }.boxed()
@@ -281,6 +283,10 @@ impl Service for PutService {
 
     fn create<'a>(&'a self, _stream: &'a str, _size: StreamSize) -> ServiceFuture<'a, ()> {
         no(Action::CreateStream)
+    }
+
+    fn update<'a>(&'a self, _stream: &'a str, update: &'a StreamUpdate) -> ServiceFuture<'a, ()> {
+        no(update.action())
     }
 
     fn list<'a>(&'a self, _from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {

@@ -17,7 +17,7 @@ use crate::{
     kinesis::{
         ConsumerRef, FanOutItem, FanOutService, FanOutStream, FetchedPage, ListedPage, ListingCursor, PutBatch,
         PutEntry, PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse,
-        StreamSize, StreamSummary, SubscribeResponse,
+        StreamSize, StreamSummary, StreamUpdate, SubscribeResponse,
     },
     position::Origin,
     types::id::ShardId,
@@ -31,6 +31,7 @@ pub(crate) struct ScriptedService {
     kinesis: Arc<Kinesis>,
     pub(crate) script: Arc<Script<Action, FailureKind>>,
     loses_connections: AtomicBool,
+    has_new_keys: AtomicBool,
     quotas: OnceLock<Arc<Quotas>>,
 }
 
@@ -40,6 +41,7 @@ impl ScriptedService {
             kinesis: Arc::clone(kinesis),
             script: Arc::new(Script::new()),
             loses_connections: AtomicBool::new(false),
+            has_new_keys: AtomicBool::new(false),
             quotas: OnceLock::new(),
         }
     }
@@ -52,6 +54,12 @@ impl ScriptedService {
     /// From now on, `Unreachable` stands for a connection that breaks before the response begins.
     pub(crate) fn lose_connections(&self) {
         self.loses_connections.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes these calls fail as with keys that the service does not know yet. From now on, `Denied` stands for that.
+    pub(crate) fn refuse_keys(&self, rule: Rule<Action>) {
+        self.has_new_keys.store(true, Ordering::Relaxed);
+        self.fail(rule, FailureKind::Denied);
     }
 
     /// From now on, reads take time and are throttled. The script no longer applies to them, but still logs them.
@@ -89,8 +97,15 @@ impl ScriptedService {
             let answer = self.script.play((op, shard, what), async { act(&self.kinesis) }).await;
             answer.map_err(|kind| {
                 let failure = ServiceFailure::new(op, kind, format!("{kind:?}"));
-                let is_lost = kind == FailureKind::Unreachable && self.loses_connections.load(Ordering::Relaxed);
-                if is_lost { failure.with_lost_connection() } else { failure }
+                match kind {
+                    FailureKind::Unreachable if self.loses_connections.load(Ordering::Relaxed) => {
+                        failure.with_lost_connection()
+                    }
+                    FailureKind::Denied if self.has_new_keys.load(Ordering::Relaxed) => {
+                        failure.with_unknown_credentials()
+                    }
+                    _ => failure,
+                }
             })
         };
         answer.boxed()
@@ -160,7 +175,11 @@ impl Service for ScriptedService {
     fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()> {
         let limit = size.max_record_kib.map(|kib| format!(" of {kib} KiB")).unwrap_or_default();
         let what = format!("{stream} {}{limit}", size.shards);
-        self.call((ServiceOp::CreateStream, None, what), move |kinesis| kinesis.create_other(stream))
+        self.call((ServiceOp::CreateStream, None, what), move |kinesis| kinesis.create_other(stream, size))
+    }
+
+    fn update<'a>(&'a self, stream: &'a str, update: &'a StreamUpdate) -> ServiceFuture<'a, ()> {
+        self.call((update.action(), None, stream.to_owned()), move |kinesis| kinesis.update_other(stream, update))
     }
 
     fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage> {

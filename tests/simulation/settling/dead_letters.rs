@@ -14,6 +14,7 @@ mod failures;
 mod function;
 mod interruptions;
 mod random;
+mod settings;
 mod start;
 mod writing;
 

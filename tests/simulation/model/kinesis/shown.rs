@@ -18,4 +18,5 @@ pub(crate) struct Written {
     pub(crate) stream: String,
     pub(crate) key: String,
     pub(crate) data: Bytes,
+    pub(crate) is_encrypted: bool,
 }

@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     item::{Item, Payload, RecordId, generation},
-    plan::{Order, Plan, Step, Weather},
+    plan::{Order, Plan, Step},
 };
 use crate::{Delivery, TooOld, simulation::model::clock::Clock};
 
@@ -289,12 +289,9 @@ impl Oracle {
         self.owed.iter().filter(|(_, put)| is_owed(**put)).map(|(owed, _)| *owed).collect()
     }
 
-    /// A record that is skipped for its age leaves no trace, so any record of that age may be one. The clock of a
-    /// process may be 5 % fast, and is set by the service's clock only when a shard is opened.
+    /// A record that is skipped for its age leaves no trace, so any record of that age may be one.
     fn may_be_skipped(&self, put: u64) -> bool {
-        let now = self.clock.millis();
-        let max_drift = if self.plan.weather == Weather::Calm { 0 } else { now / 20 };
-        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE <= now + max_drift
+        self.plan.source.too_old == Some(TooOld::Skip) && put + MAX_AGE <= self.clock.millis()
     }
 
     /// Keeps the first violation.

@@ -168,3 +168,13 @@ async fn without_the_permission_for_the_lookup_a_new_consumer_does_not_wait_for_
     assert_eq!(settle(&mut subscription, seconds(1)).await, (vec_of(["b0", "c0"]), Vec::new()));
     assert!(subscription.stats().health().is_ok());
 }
+
+// H6
+#[tokio::test(start_paused = true)]
+async fn a_lookup_with_keys_that_kinesis_does_not_know_yet_is_retried() {
+    let harness = with_omitted_parent();
+    let me = harness.instance("me");
+    me.service.refuse_keys(Rule::on(ServiceOp::GetShardIterator).always().lasts(seconds(1)));
+    let mut subscription = me.subscribe(reliable()).await;
+    assert_eq!(settle(&mut subscription, seconds(10)).await, (parent_and_children(), Vec::new()));
+}
