@@ -24,6 +24,10 @@ pub enum TooOld {
     Skip,
 }
 
+/// How far the estimate of the service's time may be ahead. A monotonic clock that runs 7 % fast gains 0.7 s between
+/// two listings.
+const CLOCK_SLACK_MILLIS: i64 = 1_000;
+
 /// The `max_age` and `too_old` settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MaxAge {
@@ -57,7 +61,7 @@ impl MaxAge {
         now: Option<i64>,
         has_dead_letter: bool,
     ) -> Option<TooOld> {
-        let (limit, age) = (self.limit?, now?.saturating_sub(arrived_at?));
+        let (limit, age) = (self.limit?, now?.saturating_sub(arrived_at?).saturating_sub(CLOCK_SLACK_MILLIS));
         let is_too_old = u128::try_from(age).is_ok_and(|age| age > limit.as_millis());
         let default_action = if has_dead_letter { TooOld::DeadLetter } else { TooOld::Skip };
         is_too_old.then_some(self.too_old.unwrap_or(default_action))
@@ -77,16 +81,16 @@ mod tests {
     fn a_record_is_too_old_once_its_age_is_certainly_above_the_limit() {
         let minute = max_age(60, None);
         let table = [
-            (&minute, Some(0), Some(60_000), None),
-            (&minute, Some(0), Some(60_001), Some(TooOld::Skip)),
-            (&minute, Some(1), Some(60_001), None),
-            (&minute, Some(-60_001), Some(0), Some(TooOld::Skip)),
+            (&minute, Some(0), Some(61_000), None),
+            (&minute, Some(0), Some(61_001), Some(TooOld::Skip)),
+            (&minute, Some(1), Some(61_001), None),
+            (&minute, Some(-61_001), Some(0), Some(TooOld::Skip)),
             // From the future, and the extremes.
-            (&minute, Some(60_001), Some(0), None),
+            (&minute, Some(61_001), Some(0), None),
             (&minute, Some(i64::MIN), Some(i64::MAX), Some(TooOld::Skip)),
             (&minute, Some(i64::MAX), Some(i64::MIN), None),
             // Not known.
-            (&minute, None, Some(60_001), None),
+            (&minute, None, Some(61_001), None),
             (&minute, Some(0), None, None),
             (&MaxAge::default(), Some(0), Some(i64::MAX), None),
         ];
@@ -103,7 +107,7 @@ mod tests {
     #[test]
     fn an_old_record_is_a_dead_letter_where_there_is_a_stream_for_it_unless_it_is_to_be_passed_over() {
         let old =
-            |too_old, has_dead_letter| max_age(1, too_old).action_if_too_old(Some(0), Some(2_000), has_dead_letter);
+            |too_old, has_dead_letter| max_age(1, too_old).action_if_too_old(Some(0), Some(3_000), has_dead_letter);
         assert_eq!([old(None, false), old(None, true)], [Some(TooOld::Skip), Some(TooOld::DeadLetter)]);
         assert_eq!([old(Some(TooOld::Skip), true), old(Some(TooOld::Skip), false)], [Some(TooOld::Skip); 2]);
         assert_eq!(old(Some(TooOld::DeadLetter), true), Some(TooOld::DeadLetter));

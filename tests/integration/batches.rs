@@ -197,8 +197,8 @@ async fn records_that_are_too_old_are_passed_over_by_the_clock_of_the_server() {
     let kinesis = Emulator::start();
     kinesis.create_stream("stream", 1).await;
     kinesis.put_all("stream", (0..3).map(|i| ("key", i.to_string()))).await;
-    // The server tells whole seconds: after two more than the limit, these are too old in any case.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // The server tells whole seconds, and the limit has a second of slack, so wait three more than the limit.
+    tokio::time::sleep(Duration::from_secs(4)).await;
     let store = MemoryLeaseStore::new();
     let limited = quick("stream").max_age(Duration::from_secs(1)).stop_at_tip();
     let mut subscription = reading(&kinesis, &store, limited).await;

@@ -40,8 +40,8 @@ async fn max_age_skips_no_fresh_record_and_still_skips_old_ones() {
     assert_eq!(subscription.stats().shards[0].too_old, 0);
     sleep(seconds(30)).await;
     let fresh = within(&mut subscription, seconds(2)).await;
-    // The service's 10 s are 10.8 s on the host, and its time comes in whole seconds.
-    assert!(("a378"..="a380").contains(&name(&fresh[0])), "{:?}", names(&fresh));
+    // The limit and its slack are 11.8 s on the host, and the service's time comes in whole seconds.
+    assert!(("a377"..="a379").contains(&name(&fresh[0])), "{:?}", names(&fresh));
 }
 
 // Z3

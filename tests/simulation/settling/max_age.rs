@@ -118,7 +118,7 @@ async fn a_record_that_became_too_old_in_its_page_is_not_delivered() {
     harness.kinesis.put("a", 4);
     let mut subscription = harness.instance("me").subscribe(skipping()).await;
     let held = next(&mut subscription).await;
-    sleep(LIMIT + seconds(1)).await;
+    sleep(LIMIT + seconds(2)).await;
     assert!(timeout(seconds(10), subscription.next()).await.is_err());
     assert_eq!((harness.checkpoint("a").await.as_str(), counts(&subscription)), ("at a0", [3, 0, 0, 0, 1]));
     // A record that is in hands is its handler's.
