@@ -97,7 +97,8 @@ async fn main() -> Result<()> {
 
 async fn measure(options: &Options, sink: Sink, delay: Duration) -> Result<()> {
     let kinesis = Canned::backlog(options.shards, options.record_bytes).spawn()?;
-    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+    let broker =
+        KinesisBroker::new().consumer("bench").endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.connect().await?;
     let stream = KinesisStream::reliable("bench");
     let (name, time) = (format!("{sink:?}, {delay:?}"), Duration::from_secs(options.seconds));

@@ -119,7 +119,9 @@ impl Own {
 
     async fn read(&self, count: &AtomicU32) -> Result<()> {
         let leases = DynamoDbLeaseStore::new("leases")?.endpoint(&*self.dynamodb).test_credentials();
-        let broker = KinesisBroker::from_config(config(&self.endpoint)).lease_store(leases.create_if_missing());
+        let broker = KinesisBroker::from_config(config(&self.endpoint))
+            .consumer("default")
+            .lease_store(leases.create_if_missing());
         let stream = KinesisStream::reliable(STREAM);
         let mut records = broker.connect().await?.subscribe(stream).await?;
         while let Some(record) = records.try_next().await? {

@@ -181,7 +181,12 @@ impl Setup {
 
     /// A subscription, read by a separate task.
     async fn library(self: Arc<Self>, stream: KinesisStream, count: Count) -> Result<Consumer> {
-        let broker = KinesisBroker::new().endpoint(self.emulator.endpoint()).test_credentials().connect().await?;
+        let broker = KinesisBroker::new()
+            .consumer("bench")
+            .endpoint(self.emulator.endpoint())
+            .test_credentials()
+            .connect()
+            .await?;
         let mut records = broker.subscribe(stream.initial_position(KinesisPosition::latest())).await?;
         Ok(tokio::spawn(async move {
             let stats = records.stats_handle();

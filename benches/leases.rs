@@ -119,7 +119,8 @@ impl Site {
         let mut fleet = Vec::new();
         for _ in 0..self.size.instances {
             let leases = store(self.meter.endpoint())?.create_if_missing();
-            let broker = KinesisBroker::from_config(config(self.kinesis.endpoint())).lease_store(leases);
+            let broker =
+                KinesisBroker::from_config(config(self.kinesis.endpoint())).consumer("default").lease_store(leases);
             fleet.push(broker.connect().await?.subscribe(stream.clone().lease_ttl(self.interval * 10 / 3)).await?);
         }
         let rows = store(&self.table.endpoint())?;

@@ -108,7 +108,8 @@ async fn subscribed(
     set: impl FnOnce(KinesisStream) -> KinesisStream,
 ) -> Result<(Process, Subscription)> {
     let process = canned.spawn()?;
-    let broker = KinesisBroker::new().endpoint(process.endpoint()).test_credentials().connect().await?;
+    let broker =
+        KinesisBroker::new().consumer("bench").endpoint(process.endpoint()).test_credentials().connect().await?;
     let stream = KinesisStream::reliable("bench").start_at(KinesisPosition::horizon());
     let subscription = broker.subscribe(set(stream)).await?;
     Ok((process, subscription))

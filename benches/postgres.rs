@@ -139,7 +139,7 @@ async fn bare(url: &str, client: &Client, shards: usize) -> Result<()> {
 /// The time includes the start: the sink and the store create their tables, take the leases and claim the shards.
 async fn sink(url: &str, endpoint: &str, records: usize, batch: usize) -> Result<(Cost, ())> {
     let leases = PostgresLeaseStore::new(url, "bench.leases")?.create_if_missing();
-    let broker = KinesisBroker::from_config(config(endpoint)).lease_store(leases).connect().await?;
+    let broker = KinesisBroker::from_config(config(endpoint)).consumer("default").lease_store(leases).connect().await?;
     let sink = PostgresSink::new(url, "bench.positions")?.batch_size(batch)?;
     let stream = KinesisStream::reliable(STREAM).reads_per_second(u32::MAX);
     let cost = Cost::of(async {

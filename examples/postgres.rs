@@ -1,6 +1,6 @@
 //! Writes orders to PostgreSQL, each exactly once. It needs `DATABASE_URL` and a table `orders (id bigint, name text)`.
 //! Orders that are malformed, break a constraint or keep failing go to the stream `orders-dead`. For Amazon RDS, end
-//! the URL with `?sslmode=verify-full&sslrootcert=global-bundle.pem`.
+//! the URL with `?sslrootcert=global-bundle.pem`.
 //!
 //! ```toml
 //! anyhow = "1"

@@ -41,13 +41,12 @@ async fn main() -> ExitCode {
 async fn run(mut options: Options) -> Result<(), Failure> {
     let _emulator = options.kinesis.emulate().await;
     let (broker, name) = (options.kinesis.broker().close_on_signals().connect().await?, options.kinesis.stream());
-    let stream = KinesisStream::reliable(name).start_at(options.from).ack_on_drop();
+    let stream = KinesisStream::reliable(name).start_at(options.from);
     let subscription = broker.subscribe(stream).await?;
     let printing = subscription
         .take(options.limit.unwrap_or(usize::MAX))
         .map_err(Failure::from)
-        // This drops the delivery, which acknowledges it.
-        .try_for_each(|delivery| future::ready(print(&delivery).map_err(Failure::from)));
+        .try_for_each(|delivery| future::ready(print(&delivery).map(|()| delivery.ack()).map_err(Failure::from)));
     let ended = select! {
         ended = printing => ended,
         ended = trickle(broker.publisher(), name, Duration::from_millis(100)), if options.demo => ended,

@@ -2,6 +2,7 @@
 //! connection.
 
 use std::{
+    any::{Any, TypeId},
     env, fmt,
     sync::{Arc, Once},
     time::Duration,
@@ -17,7 +18,7 @@ use crate::cloudwatch::{CloudWatchMetrics, Reporter};
 #[cfg(feature = "object-store-aws")]
 use crate::{archive::s3, util::mutex::lock};
 use crate::{
-    aws::config::{self, AwsOverrides},
+    aws::config,
     config::{
         fan_out::FanOut, limits::check_name, settings::Settings, stream_arn::check_stream, wire_format::WireFormat,
     },
@@ -35,10 +36,10 @@ use crate::{
 /// The configuration of a client: the Kinesis endpoint and credentials, the consumer name, the id of this instance, and
 /// the lease store. Building a broker does no I/O; [`connect`](Self::connect) may.
 ///
-/// **Clones share one connection,** so the first clone that connects determines [`endpoint`](Self::endpoint),
-/// [`region`](Self::region), [`test_credentials`](Self::test_credentials), [`call_timeout`](Self::call_timeout) and
-/// [`wire_format`](Self::wire_format) for all clones. A clone with different values logs a warning. To use several
-/// regions, create each broker with [`new`](Self::new). Each clone closes only the subscriptions that it created.
+/// **Clones share one connection,** but each closes only the subscriptions that it created. A clone gets its own
+/// connection when you change its [`endpoint`](Self::endpoint), [`region`](Self::region),
+/// [`test_credentials`](Self::test_credentials), [`call_timeout`](Self::call_timeout) or
+/// [`wire_format`](Self::wire_format). Its earlier publishers stay with the shared connection.
 ///
 /// ```no_run
 /// use kinesis_stream::prelude::*;
@@ -61,6 +62,8 @@ pub struct KinesisBroker {
     store: BrokerLeaseStore,
     closes_on_signals: bool,
     connection: Arc<Connection>,
+    /// Counts the brokers that share `connection`, whose own count includes publishers.
+    clones: Arc<()>,
     #[cfg(feature = "cloudwatch-metrics")]
     reporter: Option<Arc<Reporter>>,
 }
@@ -70,15 +73,36 @@ pub struct KinesisBroker {
 enum BrokerLeaseStore {
     /// The user set no lease store. The `Once` guards the warning that checkpoints are lost when the process exits.
     Default(MemoryLeaseStore, Arc<Once>),
-    Explicit(Arc<dyn LeaseStore>),
+    Explicit {
+        store: Arc<dyn LeaseStore>,
+        is_in_memory: bool,
+    },
+}
+
+impl Default for BrokerLeaseStore {
+    fn default() -> Self {
+        Self::Default(MemoryLeaseStore::new(), Arc::new(Once::new()))
+    }
 }
 
 impl BrokerLeaseStore {
+    /// Returns the consumer name of a subscription that has none. Fails if another program could see its progress,
+    /// because two programs of one name would each get only a part of the records.
+    fn default_consumer(&self, settings: &Settings) -> Result<Arc<str>, KinesisError> {
+        if matches!(self, Self::Explicit { is_in_memory: false, .. }) || settings.resumes_from_sink() {
+            let problem = "expected a name, because leases or positions are stored, and programs of one name share \
+                           the records; given: none. Set `consumer` on the broker. If this program has run without a \
+                           name, `consumer(\"default\")` keeps its checkpoints";
+            return Err(KinesisError::invalid("consumer", problem));
+        }
+        Ok("default".into())
+    }
+
     /// Returns the lease store for a new subscription. Warns once if the subscription's progress would be kept only in
     /// the default in-memory store.
     fn for_subscription(&self, settings: &Settings) -> Arc<dyn LeaseStore> {
         match self {
-            Self::Explicit(store) => Arc::clone(store),
+            Self::Explicit { store, .. } => Arc::clone(store),
             // A built-in sink stores all progress itself, so the in-memory store needs no warning (Z1).
             Self::Default(store, _) if settings.sink_takes_position_updates() => Arc::new(store.clone()),
             Self::Default(store, warning) => {
@@ -97,7 +121,7 @@ impl BrokerLeaseStore {
 /// The consumer name, and the id under which this instance owns leases.
 #[derive(Clone)]
 struct BrokerIdentity {
-    consumer: Arc<str>,
+    consumer: Option<Arc<str>>,
     owner: Arc<str>,
 }
 
@@ -142,41 +166,36 @@ impl KinesisBroker {
         Self::with_config(Some(Box::new(config)))
     }
 
-    /// Creates a `KinesisBroker` with the default settings: the consumer `default`, a random owner id and an in-memory
-    /// lease store. If `config` is `None`, `connect` loads the configuration from the SDK's standard chain.
+    /// Creates a `KinesisBroker` with the default settings: no consumer name, a random owner id and an in-memory lease
+    /// store. If `config` is `None`, `connect` loads the configuration from the SDK's standard chain.
     fn with_config(config: Option<Box<SdkConfig>>) -> Self {
         Self {
             config,
             settings: ConnectionSettings::default(),
-            identity: BrokerIdentity { consumer: "default".into(), owner: Uuid::new_v4().to_string().into() },
-            store: BrokerLeaseStore::Default(MemoryLeaseStore::new(), Arc::new(Once::new())),
+            identity: BrokerIdentity { consumer: None, owner: Uuid::new_v4().to_string().into() },
+            store: BrokerLeaseStore::default(),
             closes_on_signals: false,
             connection: Arc::default(),
+            clones: Arc::default(),
             #[cfg(feature = "cloudwatch-metrics")]
             reporter: None,
         }
     }
 
     /// Sets the URL of a server to use instead of AWS, for example `http://127.0.0.1:4567`. Not set by default.
-    ///
-    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
-        self.update_access(|access| access.endpoint = Some(url.into()))
+        self.update_settings(|settings| settings.access.endpoint = Some(url.into()))
     }
 
     /// Sets the region, for example `eu-central-1`. By default, the region comes from the SDK's standard chain.
-    ///
-    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn region(self, region: impl Into<String>) -> Self {
-        self.update_access(|access| access.region = Some(region.into()))
+        self.update_settings(|settings| settings.access.region = Some(region.into()))
     }
 
     /// Uses fixed fake credentials, for a local server. This also sets the region to `us-east-1` unless a region is
     /// set.
-    ///
-    /// A [clone](Self) cannot change this setting once another clone has connected.
     pub fn test_credentials(self) -> Self {
-        self.update_access(|access| access.test_credentials = true)
+        self.update_settings(|settings| settings.access.test_credentials = true)
     }
 
     /// Sets the timeout for each attempt of a Kinesis call: 1 ms to 1 h, 30 s by default.
@@ -187,20 +206,14 @@ impl KinesisBroker {
     ///
     /// If the configuration passed to [`from_config`](Self::from_config) sets or disables the attempt timeout, that
     /// setting applies instead.
-    ///
-    /// A [clone](Self) cannot change this setting once another clone has connected.
-    pub fn call_timeout(mut self, limit: Duration) -> Self {
-        self.settings.call_timeout = Some(limit);
-        self
+    pub fn call_timeout(self, limit: Duration) -> Self {
+        self.update_settings(|settings| settings.call_timeout = Some(limit))
     }
 
     /// Sets the wire format for records. The default is CBOR, or JSON if the environment variable `CBOR_ENABLED` is
     /// `false`. If the server does not support CBOR, the connection falls back to JSON automatically.
-    ///
-    /// A [clone](Self) cannot change this setting once another clone has connected.
-    pub fn wire_format(mut self, format: WireFormat) -> Self {
-        self.settings.wire_format = Some(format);
-        self
+    pub fn wire_format(self, format: WireFormat) -> Self {
+        self.update_settings(|settings| settings.wire_format = Some(format))
     }
 
     /// Sets the store for leases and checkpoints.
@@ -211,8 +224,12 @@ impl KinesisBroker {
     ///
     /// For one instance that continues where it stopped, use `EmbeddedLeaseStore` (feature `embedded`). For several
     /// instances that share the shards, use `DynamoDbLeaseStore` (feature `dynamodb`).
+    ///
+    /// Every store but a `MemoryLeaseStore` needs a [`consumer`](Self::consumer) name.
     pub fn lease_store(mut self, store: impl LeaseStore) -> Self {
-        self.store = BrokerLeaseStore::Explicit(Arc::new(store));
+        let in_memory = [TypeId::of::<MemoryLeaseStore>(), TypeId::of::<Arc<MemoryLeaseStore>>()];
+        let is_in_memory = in_memory.contains(&Any::type_id(&store));
+        self.store = BrokerLeaseStore::Explicit { store: Arc::new(store), is_in_memory };
         self
     }
 
@@ -227,12 +244,13 @@ impl KinesisBroker {
         self
     }
 
-    /// Sets the consumer name: at least 1 character, `default` by default.
+    /// Sets the consumer name, which has at least 1 character. It is required unless leases and positions stay in
+    /// memory, where it is `default` by default.
     ///
     /// Every consumer of a stream gets all its records and has separate checkpoints; the instances of one consumer
     /// share the shards. [`KinesisStream::consumer`] overrides the name for a single subscription.
     pub fn consumer(mut self, name: impl Into<Arc<str>>) -> Self {
-        self.identity.consumer = name.into();
+        self.identity.consumer = Some(name.into());
         self
     }
 
@@ -285,7 +303,6 @@ impl KinesisBroker {
     /// Returns a publisher that uses this broker's connection. The connection may be opened later.
     #[must_use]
     pub fn publisher(&self) -> Publisher {
-        self.warn_of_ignored_settings();
         // Register the reporter here too, so that a `PublishSink` created before `connect` finds it.
         #[cfg(feature = "cloudwatch-metrics")]
         if let Some(reporter) = &self.reporter {
@@ -313,7 +330,7 @@ impl KinesisBroker {
     /// Cancel safe: a dropped future does not change the connection.
     pub async fn connect(self) -> Result<ConnectedKinesisBroker, KinesisError> {
         check_name("owner_id", &self.identity.owner)?;
-        check_name("consumer", &self.identity.consumer)?;
+        self.identity.consumer.iter().try_for_each(|name| check_name("consumer", name))?;
         if let Some(limit) = self.settings.call_timeout {
             config::check_call_timeout(limit)?;
         }
@@ -341,15 +358,10 @@ impl KinesisBroker {
             };
             let format_from_env = || WireFormat::from_env(|name| env::var(name).ok());
             let format = self.settings.wire_format.unwrap_or_else(format_from_env);
-            self.connection.opened_with.get_or_init(|| {
-                #[cfg(feature = "object-store-aws")]
-                lock(&self.connection.s3_config)
-                    .get_or_insert_with(|| s3::config_for_s3(&config, &self.settings.access));
-                self.connection.open(Arc::new(SdkService::new(&config, format)));
-                self.settings.clone()
-            });
+            #[cfg(feature = "object-store-aws")]
+            lock(&self.connection.s3_config).get_or_insert_with(|| s3::config_for_s3(&config, &self.settings.access));
+            self.connection.open(Arc::new(SdkService::new(&config, format)));
         }
-        self.warn_of_ignored_settings();
         let id = self.connection.join()?;
         let Self { identity: names, store, closes_on_signals, connection, .. } = self;
         Ok(ConnectedKinesisBroker {
@@ -381,15 +393,18 @@ impl KinesisBroker {
         }
     }
 
-    /// Warns if the shared connection was opened with settings that differ from this clone's, which are then ignored.
-    fn warn_of_ignored_settings(&self) {
-        if let Some(in_use) = self.connection.opened_with.get() {
-            self.settings.warn_if_ignored(in_use);
+    /// Applies `update`, and leaves the connection to the clones if that has changed a setting.
+    fn update_settings(mut self, update: impl FnOnce(&mut ConnectionSettings)) -> Self {
+        let before = self.settings.clone();
+        update(&mut self.settings);
+        // A broker without clones keeps its connection, because its publishers wait for that to open.
+        if self.settings != before && (Arc::strong_count(&self.clones) > 1 || !self.connection.is_new()) {
+            (self.connection, self.clones) = Default::default();
         }
-    }
-
-    fn update_access(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
-        update(&mut self.settings.access);
+        // Streams elsewhere may have the same names, and would share the rows.
+        if self.settings.access != before.access && matches!(self.store, BrokerLeaseStore::Default(..)) {
+            self.store = BrokerLeaseStore::default();
+        }
         self
     }
 }
@@ -437,7 +452,8 @@ impl ConnectedKinesisBroker {
     ///
     /// # Errors
     ///
-    /// - [`KinesisError::Invalid`]: a setting is outside its limits. No request was sent, unless the check needs the
+    /// - [`KinesisError::Invalid`]: a setting is outside its limits, or a required
+    ///   [`consumer`](KinesisBroker::consumer) name is missing. No request was sent, unless the check needs the
     ///   service's clock or the lease table: a time in the future, a stop before the start, or an ARN in place of the
     ///   name. In these cases, streams that are configured to be created if missing may already have been created.
     /// - [`KinesisError::AlreadySubscribed`]: this consumer already reads the stream over this connection. A different
@@ -461,8 +477,9 @@ impl ConnectedKinesisBroker {
     /// Panics outside of a tokio runtime.
     pub async fn subscribe(&self, stream: impl Into<KinesisStream>) -> Result<Subscription, KinesisError> {
         let stream = stream.into();
-        let consumer = Arc::clone(stream.named_consumer().unwrap_or(&self.identity.consumer));
+        let consumer = stream.named_consumer().or(self.identity.consumer.as_ref()).cloned();
         let (name, settings) = stream.into_validated()?;
+        let consumer = consumer.map_or_else(|| self.store.default_consumer(&settings), Ok)?;
         let service = match &self.membership {
             Membership::Joined(_) => {
                 if let Some(dead_letter) = &settings.retries.dead_letter {

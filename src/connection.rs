@@ -8,7 +8,7 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -16,7 +16,7 @@ use std::{
 use futures::future::join_all;
 use tokio::{select, time::Instant};
 
-use self::{settings::ConnectionSettings, sinks::SinkRegistry};
+use self::sinks::SinkRegistry;
 use crate::{
     config::stream_arn::check_region,
     error::KinesisError,
@@ -44,9 +44,7 @@ pub(crate) struct Connection {
     pub(crate) sinks: SinkRegistry,
     /// The reporter for publisher metrics, from the first broker that has CloudWatch metrics configured.
     #[cfg(feature = "cloudwatch-metrics")]
-    pub(crate) reporter: OnceLock<Arc<crate::cloudwatch::Reporter>>,
-    /// The settings of the broker that opened the connection.
-    pub(crate) opened_with: OnceLock<ConnectionSettings>,
+    pub(crate) reporter: std::sync::OnceLock<Arc<crate::cloudwatch::Reporter>>,
     /// The warnings already logged, by stream and topic.
     warned: Mutex<BTreeSet<(String, &'static str)>>,
     /// The parts of the first connected broker's configuration that apply to S3.

@@ -32,6 +32,7 @@ mod embedded;
 mod endpoints;
 mod memory;
 mod next_count;
+mod origin;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod quiet_mark;
@@ -51,6 +52,7 @@ pub use self::postgres::PostgresLeaseStore;
 pub(crate) use self::{
     endpoints::Endpoints,
     memory::InMemory,
+    origin::StreamOrigin,
     quiet_mark::{marks, newest_ack},
     same_stream::is_same_stream,
 };

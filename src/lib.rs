@@ -33,7 +33,7 @@
 //!
 //! [`ack`](Delivery::ack) returns immediately, while [`commit`](Delivery::commit) waits until the checkpoint is stored.
 //! A delivery that you drop is redelivered, unless you set [`ack_on_drop`](KinesisStream::ack_on_drop). With that
-//! setting, a `?` or a cancellation also acknowledges the delivery, and so can lose a record.
+//! setting, you must nack a record whose failure does not end the pipeline.
 //!
 //! # A pipeline
 //!
@@ -169,7 +169,7 @@
 //! - `dynamodb`: `DynamoDbLeaseStore`, which stores leases in a DynamoDB table. All instances of a consumer share the
 //!   table, and it outlives them.
 //! - `postgres`: `PostgresLeaseStore`, which does the same with a PostgreSQL table, and `PostgresSink`, which writes
-//!   rows exactly once. `postgres-tls` adds TLS, which Amazon RDS requires.
+//!   rows exactly once. `postgres-tls` adds TLS, which a server that is not local needs by default.
 //! - `json`: `Delivery::json`, `Batch::json`, `Outgoing::json`, and JSON Lines in the `payload` module.
 //! - `gzip`, `zstd`, `cloudwatch-logs`, `dynamodb-changes`: more decoders in the `payload` module. `zstd` compiles C
 //!   code.

@@ -63,8 +63,8 @@ use crate::{
 /// claim, and also stores where reading of the shard started and whether the shard has ended. Back up and restore the
 /// table together with your rows.
 ///
-/// `consumer` is `default` unless you [name it](crate::KinesisBroker::consumer). Each program that writes the same
-/// stream needs its own consumer name, or its own table of positions.
+/// `consumer` is the [consumer's name](crate::KinesisBroker::consumer). Each program that writes the same stream needs
+/// its own consumer name, or its own table of positions.
 ///
 /// # Connections
 ///

@@ -135,7 +135,11 @@ impl Site {
         change: Change,
         insert: impl AsyncFnOnce(&mut Transaction<'static>, &[Delivery]) -> Result<()> + Clone + Send,
     ) -> std::result::Result<(), KinesisError> {
-        let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).region("us-east-1").test_credentials();
+        let broker = KinesisBroker::new()
+            .consumer("default")
+            .endpoint(self.kinesis.endpoint())
+            .region("us-east-1")
+            .test_credentials();
         let broker = broker.connect().await.unwrap();
         // Short pauses show at once if a failure was charged to a record (B3).
         let pause = Duration::from_millis(1);

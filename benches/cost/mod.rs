@@ -30,7 +30,7 @@ pub(crate) fn config(endpoint: &str) -> SdkConfig {
 pub(crate) async fn clients(endpoint: &str) -> Result<(Client, ConnectedKinesisBroker)> {
     let config = config(endpoint);
     let once = Config::from(&config).to_builder().retry_config(RetryConfig::disabled()).build();
-    Ok((Client::from_conf(once), KinesisBroker::from_config(config).connect().await?))
+    Ok((Client::from_conf(once), KinesisBroker::from_config(config).consumer("bench").connect().await?))
 }
 
 /// The cost of a run.

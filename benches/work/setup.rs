@@ -40,8 +40,9 @@ impl Setup {
             .build();
         let once = Config::from(&config).to_builder().retry_config(RetryConfig::disabled()).build();
         let client = Client::from_conf(once);
-        let broker =
-            runtime.block_on(KinesisBroker::from_config(config).connect()).expect("the configuration is complete");
+        let broker = runtime
+            .block_on(KinesisBroker::from_config(config).consumer("bench").connect())
+            .expect("the configuration is complete");
         Self { runtime, kinesis, client, broker }
     }
 

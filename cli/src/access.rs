@@ -45,8 +45,8 @@ pub(crate) struct Access {
     /// The table of its leases: in DynamoDB, or with --postgres `name` or `schema.name`
     #[arg(long, global = true, value_name = "NAME", env = "KINESIS_STREAM_TABLE")]
     pub(crate) table: Option<String>,
-    /// The PostgreSQL database that has the table, such as `postgres://user@host/database`. The certificate of the
-    /// server is verified: `?sslrootcert=FILE` names other roots than those of the system, as Amazon RDS needs, and
+    /// The PostgreSQL database that has the table, such as `postgres://user@host/database`. A server that is not
+    /// local is verified: `?sslrootcert=FILE` names other roots than those of the system, as Amazon RDS needs, and
     /// `?sslmode=disable` turns TLS off
     #[arg(long, global = true, value_name = "URL", env = "KINESIS_STREAM_POSTGRES", hide_env_values = true)]
     pub(crate) postgres: Option<ConnectionString>,

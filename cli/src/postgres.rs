@@ -12,11 +12,9 @@ use crate::cli_error::CliError;
 pub(crate) struct ConnectionString(String);
 
 impl ConnectionString {
-    /// Creates a lease store for `table`. If the server offers TLS, its certificate is verified in every `sslmode`,
-    /// against `sslrootcert` if given and otherwise against the system's roots.
+    /// Creates a lease store for `table`.
     pub(crate) fn store(&self, table: &str) -> Result<PostgresLeaseStore> {
-        let store = PostgresLeaseStore::new(&self.0, table).map_err(|error| CliError::Usage(error.to_string()))?;
-        Ok(store.always_verify())
+        Ok(PostgresLeaseStore::new(&self.0, table).map_err(|error| CliError::Usage(error.to_string()))?)
     }
 }
 

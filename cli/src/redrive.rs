@@ -147,7 +147,7 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     let publish_log = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
 
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
-    let letters = KinesisStream::reliable(name).consumer("redrive").ack_on_drop().yield_handled_errors();
+    let letters = KinesisStream::reliable(name).consumer("redrive").yield_handled_errors();
     // A position that names a record leaves the other shards without a start.
     let letters = letters.initial_position(KinesisPosition::latest());
     let letters =
@@ -198,6 +198,7 @@ async fn process_letters(letters: Subscription, run: &RedriveRun<'_>) -> Result<
     // A dead letter has the partition key of its original record, so this keeps each key's records in order.
     let handled = wanted.buffer_by_key(MAX_CONCURRENT_KEYS, async |letter| {
         run.handle(&letter).await;
+        letter.ack();
         Ok(())
     });
     let (mut handled, mut is_interrupted) = (pin!(handled.try_collect::<()>()), false);

@@ -148,7 +148,7 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
             crate::edit::apply(&leases, &rows, false).await?;
         }
     }
-    let mut stream = KinesisStream::reliable(name).consumer(selection::CONSUMER).ack_on_drop();
+    let mut stream = KinesisStream::reliable(name).consumer(selection::CONSUMER);
     // A position that names a record leaves the other shards without a start.
     stream = stream.initial_position(KinesisPosition::latest());
     if options.shard.is_empty() {
@@ -183,8 +183,9 @@ async fn print_all(mut records: Subscription, options: &TailOptions, json: bool)
             None | Some(Err(KinesisError::Incomplete { .. })) => return Ok(()),
             Some(item) => item?,
         };
-        // This drops the rest of the delivery, which acknowledges it because of `ack_on_drop`.
-        if let Some((record, content)) = options.select(delivery.into_parts().0, json) {
+        let (record, acker) = delivery.into_parts();
+        acker.ack();
+        if let Some((record, content)) = options.select(record, json) {
             options.print(&record, &content, json).inspect_err(|_| log::suppress_unread_warnings())?;
             remaining -= 1;
         }

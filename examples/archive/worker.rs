@@ -69,7 +69,12 @@ pub(crate) struct Work {
 pub(crate) async fn run(work: Work) -> Result<(), Failure> {
     let Work { kinesis, dynamodb, place, owner, stop_at_tip } = work;
     let leases = DynamoDbLeaseStore::new("leases")?.endpoint(dynamodb).test_credentials().create_if_missing();
-    let broker = KinesisBroker::new().endpoint(kinesis).test_credentials().owner_id(owner).lease_store(leases);
+    let broker = KinesisBroker::new()
+        .consumer("default")
+        .endpoint(kinesis)
+        .test_credentials()
+        .owner_id(owner)
+        .lease_store(leases);
     let broker = broker.connect().await?;
     let logs = short_times(KinesisStream::reliable(STREAM));
     let logs = if stop_at_tip { logs.stop_at_tip() } else { logs };

@@ -78,7 +78,9 @@ async fn run(options: Options) -> Result<(), Failure> {
     }
     let broker = match leases {
         // One process at a time opens the file, so it can use a fixed id. The next one gets its leases at once.
-        Some(leases) => kinesis.broker().lease_store(EmbeddedLeaseStore::open(leases)?).owner_id("earthquakes"),
+        Some(leases) => {
+            kinesis.broker().consumer("archive").lease_store(EmbeddedLeaseStore::open(leases)?).owner_id("earthquakes")
+        }
         None => kinesis.broker().lease_store(MemoryLeaseStore::new()),
     };
     let broker = broker.connect().await?;

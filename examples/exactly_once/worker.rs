@@ -30,7 +30,7 @@ pub(crate) const STREAM: &str = "events";
 pub(crate) async fn run(work: &Work) -> Result<(), Failure> {
     let tables = &work.tables;
     let leases = leases(tables, work.dynamodb.as_deref())?;
-    let broker = KinesisBroker::new().endpoint(&work.kinesis).test_credentials().close_on_signals();
+    let broker = KinesisBroker::new().consumer("default").endpoint(&work.kinesis).test_credentials().close_on_signals();
     let broker = broker.owner_id(&*work.owner).lease_store(leases).connect().await?;
     let events = short_times(KinesisStream::reliable(STREAM));
     let written = if tables.is_postgres() {

@@ -319,9 +319,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     ///
     /// A [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range returns its error at the end.
     ///
-    /// Items that are not passed to `f` are never acknowledged. But under
-    /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop), a `?` in `f` drops the chunk that `f` owns, and so
-    /// acknowledges it. Nack that chunk first.
+    /// Items that are not passed to `f` are never acknowledged.
     ///
     /// # Cancel safety
     ///

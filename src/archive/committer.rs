@@ -106,7 +106,7 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
     /// Encodes and commits the files of a fold, and then acks its records.
     ///
     /// If the commit fails, the records are nacked and read again. A superseded fold is discarded. Returns an error
-    /// only if the archive cannot get a claim for the shard.
+    /// only if the archive cannot get a claim for the shard, or if a default folder would hide a field.
     async fn commit(&self, shard: &ShardHandle, fold: Folded<OpenFiles<C>>) -> Result<(), KinesisError> {
         let Folded { value: open, acks, position, .. } = fold;
         if acks.is_superseded() {
@@ -115,13 +115,17 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         let claim = self.logs.claim_for_commit(shard, position.epoch()).await?;
         self.warn_if_limit_reached(shard, &open);
         let (sealed, mut memory) = open.into_parts();
+        let mut refusal = Ok(());
         let committed = async {
             let encode_permit = self.encode_permits.acquire().await;
             let partitions = self.files.partition_names().map(String::from).collect();
             let (files, fields) = sealed.finish(partitions).await.map_err(ArchiveError::Encode)?;
             drop(encode_permit);
             memory.resize(files.iter().map(|file| file.content.content_length()).sum());
-            self.warn_if_field_shadowed(shard, &fields);
+            refusal = self.check_shadowed_fields(shard, &fields);
+            if refusal.is_err() {
+                return Ok(false);
+            }
             let requests =
                 u32::try_from(files.len().clamp(MIN_REQUESTS_PER_COMMIT, MAX_REQUESTS_PER_COMMIT)).unwrap_or(1);
             let _request_permits = self.request_permits.acquire_many(requests).await;
@@ -148,7 +152,7 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
                 acks.nack_because(error);
             }
         }
-        Ok(())
+        refusal
     }
 
     /// Logs a warning if `max_total_bytes` or `max_files` forced an early commit, which makes the files small. Each
@@ -170,9 +174,18 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         }
     }
 
-    /// Logs a warning, once, if a partition or time folder is named like one of the item `fields` (given in lower
-    /// case). Query engines would show the folder's value instead of the field's value.
-    fn warn_if_field_shadowed(&self, shard: &ShardHandle, fields: &BTreeSet<String>) {
+    /// Checks whether a partition or time folder is named like one of the item `fields` (given in lower case). Query
+    /// engines would show the folder's value instead of the field's value. That is an error for a default name, and
+    /// causes one warning for a name that the user has chosen.
+    fn check_shadowed_fields(&self, shard: &ShardHandle, fields: &BTreeSet<String>) -> Result<(), KinesisError> {
+        let mut defaults = self.files.time_folders.names().iter().filter(|_| self.files.has_default_time_folders);
+        if let Some(name) = defaults.find(|name| fields.contains(*name)) {
+            let problem = format!(
+                "the items have a field `{name}`, and query engines would show the value of the folder `{name}` in its \
+                 place. Name the folders with `hourly` or `daily`"
+            );
+            return Err(KinesisError::invalid("files", problem));
+        }
         let mut folders =
             self.files.partition_names().chain(self.files.time_folders.names().iter().map(String::as_str));
         if let Some(name) = folders.find(|name| fields.contains(&name.to_lowercase()))
@@ -184,5 +197,6 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
                  place. Rename the folder, with `hourly`, `daily` or `partition_by`"
             );
         }
+        Ok(())
     }
 }

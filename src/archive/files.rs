@@ -34,6 +34,7 @@ pub struct Files<T, C> {
     pub(super) partitions: Vec<(String, ItemExtractor<T, String>)>,
     pub(super) time_extractor: Option<ItemExtractor<T, SystemTime>>,
     pub(super) time_folders: TimeFolders,
+    pub(super) has_default_time_folders: bool,
     pub(super) max_bytes: usize,
     pub(super) max_open: usize,
     max_total_bytes: Option<usize>,
@@ -48,6 +49,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
             partitions: Vec::new(),
             time_extractor: None,
             time_folders: TimeFolders::Hourly(["date".into(), "hour".into()]),
+            has_default_time_folders: true,
             max_bytes: 64 << 20,
             max_open: 10_000,
             max_total_bytes: None,
@@ -116,21 +118,22 @@ impl<T, C: Encoder<T>> Files<T, C> {
     /// 1 to 64 bytes.
     ///
     /// The default is `hourly("date", "hour")`, which gives paths such as `date=2026-01-31/hour=23`. If a field has the
-    /// same name as a folder, query engines show the folder's value instead of the field's value.
+    /// same name as a folder, query engines show the folder's value instead of the field's value. So unless you have
+    /// named the folders, such a field ends the archive with [`KinesisError::Invalid`].
     pub fn hourly(self, date: impl Into<String>, hour: impl Into<String>) -> Self {
-        Self { time_folders: TimeFolders::Hourly([date.into(), hour.into()]), ..self }
+        Self { time_folders: TimeFolders::Hourly([date.into(), hour.into()]), has_default_time_folders: false, ..self }
     }
 
     /// Uses a folder for each day, without subfolders for hours. The argument names the folder, and must have 1 to 64
     /// bytes.
     pub fn daily(self, date: impl Into<String>) -> Self {
-        Self { time_folders: TimeFolders::Daily([date.into()]), ..self }
+        Self { time_folders: TimeFolders::Daily([date.into()]), has_default_time_folders: false, ..self }
     }
 
     /// Disables the time folders, so that the only folders are the partitions from
     /// [`partition_by`](Self::partition_by).
     pub fn no_time_folders(self) -> Self {
-        Self { time_folders: TimeFolders::None, ..self }
+        Self { time_folders: TimeFolders::None, has_default_time_folders: false, ..self }
     }
 
     /// Returns the effective `max_total_bytes`: the configured value, or the default derived from `max_bytes`.

@@ -30,9 +30,14 @@ impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        self.0(redact_endpoint(context.request().uri().trim_end_matches('/')));
+        self.0(destination(context));
         Ok(())
     }
+}
+
+/// Returns the URL that the SDK has resolved for an attempt, in a form that may be logged.
+pub(crate) fn destination(context: &BeforeTransmitInterceptorContextRef<'_>) -> String {
+    redact_endpoint(context.request().uri().trim_end_matches('/'))
 }
 
 impl<F> fmt::Debug for OnDestination<F> {

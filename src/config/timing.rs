@@ -208,6 +208,15 @@ pub(crate) const CLOSE_MARGIN: Duration = Duration::from_millis(4_500);
 /// The time after the drain from which the final writes of all shards are sent concurrently, without a limit.
 pub(crate) const FINAL_WRITES_DELAY: Duration = Duration::from_secs(2);
 
+// Acknowledging by dropping (A2)
+
+/// A drop counts once the subscription is polled this much later. The error of a `?` must have ended the pipeline by
+/// then.
+pub(crate) const DROP_CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+
+/// The drops of this period are confirmed together, so that their state does not grow with the rate of records.
+pub(crate) const DROP_GROUP_PERIOD: Duration = Duration::from_millis(100);
+
 // The end of a bounded read (B6)
 
 /// After this long without an outcome, partial chunks are flushed.

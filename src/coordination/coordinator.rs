@@ -105,7 +105,7 @@ pub(crate) fn start(
     let span = tracing::error_span!("coordinator", %stream, %consumer);
     let (identity, mut settings) = (SubscriptionIdentity { consumer, stream, owner }, context.settings.clone());
     settings.balance_by_throughput &= context.store.keeps_weights();
-    let planner_start = start_info.planner_start(plan, context.stop_point.get().cloned());
+    let planner_start = start_info.planner_start(plan, context.stop_point.get().cloned(), context.stream_origin());
     let coordinator = Coordinator {
         planner: Planner::new(identity, settings, planner_start, Instant::now()),
         opener: ShardOpener::new(Arc::clone(&context), Arc::clone(&shards), pages_sender),

@@ -56,7 +56,7 @@ use crate::{
     config::settings::Settings,
     coordination::{lineage::ShardReadiness, shard_list::LookupResult},
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
-    lease::{Consistency, Leases, is_same_stream},
+    lease::{Consistency, Leases, StreamOrigin, is_same_stream},
     position::{start::ResolvedStart, stop::StopPoint},
     state::{context::SubscriptionIdentity, service::siblings::LeaseShares, shard::ShardView},
     types::id::ShardId,
@@ -115,6 +115,7 @@ enum StartupPhase {
 pub(crate) struct PlannerStart {
     /// When the stream was created, in Unix milliseconds.
     pub(crate) created: Option<i64>,
+    pub(crate) origin: Option<StreamOrigin>,
     pub(crate) initial: ResolvedStart,
     pub(crate) forced: Option<ResolvedStart>,
     /// The stop of a bounded read, and the service's time at its start, in Unix milliseconds.
@@ -147,6 +148,7 @@ pub(crate) struct Planner {
     listings: ListingSchedule,
     pass_limiter: PassRateLimiter,
     unowned_warning: UnownedWarning,
+    origin: Option<StreamOrigin>,
     name_collision: NameCollisionCheck,
     unreadable: UnreadableRowReporter,
     actions: VecDeque<PlannerAction>,
@@ -171,6 +173,7 @@ impl Planner {
             listings: ListingSchedule::new(settings.list_interval, now),
             pass_limiter: PassRateLimiter::new(settings.renew_interval / 2, now),
             unowned_warning: UnownedWarning::default(),
+            origin: starts.origin,
             name_collision: NameCollisionCheck::default(),
             unreadable: UnreadableRowReporter::default(),
             actions: VecDeque::new(),
@@ -432,11 +435,15 @@ impl Planner {
     /// Records freshly read rows, checks them for problems, and continues the pass with shard lookups if any are
     /// needed. Also initializes the stream state, once the first listing has arrived.
     ///
-    /// The pass ends early if the rows suggest that the stream was recreated, or show that this process must yield to
-    /// another process with the same owner id (E4).
+    /// The pass ends early if the rows belong to a stream elsewhere, suggest that the stream was recreated, or show that
+    /// this process must yield to another process with the same owner id (E4).
     fn apply_rows(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         self.pass_info.follows_listing = self.listings.take_ended();
         self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
+        if let Some(error) = name_collision::check_origin(self.state.context(local), self.origin.as_ref()) {
+            self.actions.push_back(PlannerAction::Fail(error));
+            return self.end_pass();
+        }
         if self.phase == StartupPhase::Running
             && self.newer_stream.is_suspected(&self.state.table, self.state.stream.created)
         {

@@ -8,8 +8,13 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
+
 use crate::{
-    config::redelivery::NackReason,
+    config::{
+        redelivery::NackReason,
+        timing::{DROP_CONFIRMATION_DELAY, DROP_GROUP_PERIOD},
+    },
     delivery::{
         delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
@@ -20,6 +25,7 @@ use crate::{
     state::{
         failures::nack::{Disposition, Nack},
         progress::stage::ResequenceStage,
+        queues::due_drops::{DueDrop, HeldDelivery},
     },
     types::commit::Commit,
 };
@@ -203,6 +209,21 @@ impl Acker {
         self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked, RetryLocation::Subscription);
     }
 
+    /// Acknowledges a delivery that was dropped under `ack_on_drop()`, subject to a later poll (A2).
+    fn ack_dropped(&mut self) {
+        let ShardHandle { state: shard, record_id, .. } = &self.delivered.handle;
+        if !shard.is_before_sink(*record_id, self.delivered.stage) {
+            return self.delivered.settle_dropped();
+        }
+        // The position of a sink passes any settled record, so this one stays unsettled, and frees only its key.
+        if let Some(settlement) = self.delivered.settlement.take() {
+            settlement.mark_settled();
+        }
+        let held = Box::new(DroppedBeforeSink(Some(Self { delivered: Box::new(self.delivered.take()) })));
+        let at = Instant::now() + DROP_CONFIRMATION_DELAY + DROP_GROUP_PERIOD;
+        self.delivered.handle.state.context.confirm_drop_at(at, DueDrop::Held(held));
+    }
+
     /// Nacks a delivery that was dropped without being settled, and logs a warning if the subscription is still
     /// running. `is_panic` is `true` if a panic caused the drop.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
@@ -217,6 +238,26 @@ impl Acker {
         let DeliveredRecord { handle: ShardHandle { state: shard, .. }, record, .. } = &*self.delivered;
         if shard.context.lifecycle.is_running() {
             shard.context.warn_of_dropped_delivery(&shard.id, &record.sequence_number, is_panic, consequence);
+        }
+    }
+}
+
+/// A delivery that was dropped on its way to a sink that stores positions.
+#[derive(Debug)]
+struct DroppedBeforeSink(Option<Acker>);
+
+impl HeldDelivery for DroppedBeforeSink {
+    fn confirm(mut self: Box<Self>) {
+        if let Some(acker) = self.0.take() {
+            acker.ack();
+        }
+    }
+}
+
+impl Drop for DroppedBeforeSink {
+    fn drop(&mut self) {
+        if let Some(acker) = self.0.take() {
+            acker.nack_unseen();
         }
     }
 }
@@ -241,8 +282,8 @@ thread_local! {
 
 impl Drop for Acker {
     /// Handles an acker that is dropped without an outcome. A panic nacks the record as a failed attempt. A drop while
-    /// the library cancels calls nacks the record without using an attempt. Any other drop acks if `acks_on_drop`
-    /// allows it, and nacks otherwise.
+    /// the library cancels calls nacks the record without using an attempt. Any other drop acks under
+    /// `ack_on_drop()`, and nacks otherwise.
     fn drop(&mut self) {
         if self.delivered.settled {
             return;
@@ -258,7 +299,7 @@ impl Drop for Acker {
             (false, DropContext::Cancelling) => {
                 _ = self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked, RetryLocation::Subscription);
             }
-            (false, _) if self.delivered.handle.state.context.acks_on_drop() => self.delivered.settle(true),
+            (false, _) if self.delivered.handle.settings().acks_on_drop() => self.ack_dropped(),
             (false, _) => self.nack_dropped(false),
         }
     }

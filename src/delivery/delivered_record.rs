@@ -191,6 +191,16 @@ impl DeliveredRecord {
         self.mark_settled();
     }
 
+    /// Acknowledges a record or a part that was dropped under `ack_on_drop()`. The checkpoint passes the record only
+    /// after a later poll (A2).
+    pub(super) fn settle_dropped(&mut self) {
+        match &self.record {
+            DeliveryUnit::Whole(_) => self.handle.state.mark_dropped(self.handle.record_id),
+            DeliveryUnit::Part(split, _) => lock(&split.outcomes).has_dropped_part = true,
+        }
+        self.settle(true);
+    }
+
     /// Marks this delivery as settled, but does not settle the record in its shard.
     ///
     /// A part is removed from its record's open parts. If a whole record has failed before, its recovery is reported to
@@ -587,7 +597,7 @@ impl Drop for SplitRecord {
         whole.history = outcomes.history;
         SettlementNotifier::adopt_parts(&mut whole.settlement, outcomes.settlements);
         let Some(FailedPart { attempts, nack, mut decided, reason }) = outcomes.worst_failure else {
-            return whole.settle(outcomes.written > 0);
+            return if outcomes.has_dropped_part { whole.settle_dropped() } else { whole.settle(outcomes.written > 0) };
         };
         // A counted attempt outranks a postponement, but must not bring the postponed part back early.
         if let (Disposition::Redeliver(delay), Some(requested)) = (&mut decided, outcomes.requested_delay) {

@@ -28,7 +28,6 @@ use crate::{
             evidence::{FailureHistory, UserFunction},
             nack::{Disposition, Nack},
         },
-        lifecycle::abandoned_deliveries::end_teardown,
         progress::{
             settlement::{OutcomeWatch, SettlementNotifier, TrackedOutcome},
             stage::{ResequenceStage, StepId},
@@ -88,21 +87,15 @@ impl Payload<Bytes> {
 
 impl<T> Payload<T> {
     /// Borrows the payload. `original` is the payload of the acker's record.
-    ///
-    /// Accessing a payload shows that the program is still processing records, so this ends any pipeline teardown on
-    /// this thread (see `end_teardown`).
     fn view<'a>(&'a self, original: &'a Bytes) -> &'a T {
-        end_teardown();
         match self {
             Self::Original { view, .. } => view(original),
             Self::Mapped(payload) => payload,
         }
     }
 
-    /// Returns the payload by value, cloning `original` if the payload was never mapped. Like `view`, this ends any
-    /// pipeline teardown on this thread.
+    /// Returns the payload by value, cloning `original` if the payload was never mapped.
     fn take(self, original: &Bytes) -> T {
-        end_teardown();
         match self {
             Self::Original { clone, .. } => clone(original),
             Self::Mapped(payload) => payload,

@@ -229,15 +229,6 @@ impl PostgresLeaseStore {
         self
     }
 
-    /// Verifies the server's certificate in every mode that uses TLS, against the system's roots unless `sslrootcert`
-    /// names other roots. This exists for the command-line tool. Applications should leave `sslmode` unset instead.
-    #[cfg(feature = "postgres-tls")]
-    #[doc(hidden)]
-    pub fn always_verify(mut self) -> Self {
-        self.table.0.pool = self.table.0.pool.with_login(crate::postgres::connector::LoginConfig::always_verifying);
-        self
-    }
-
     /// Calls `password` to get the password for each new connection, instead of using the password in the connection
     /// string. Use this for a rotating password, or for an Amazon RDS IAM token, which is valid for 15 minutes.
     ///

@@ -20,6 +20,8 @@
 //! A `quiet/1` with the epoch 0 may precede all other parts (see [`Marks::stopped_at`]). No lease has that epoch, so
 //! versions up to 0.1.7 ignore just that part.
 //!
+//! The stream's [origin](super::origin) may precede that, in a form that this module ignores too.
+//!
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 //!
 //! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record
@@ -44,14 +46,14 @@ const FRONT: &str = "front/1";
 const BEGAN: &str = "began/1";
 const TENTATIVE: &str = "tentative/1";
 const ACKED: &str = "acked/1";
-const SEPARATOR: &str = "; ";
+pub(super) const SEPARATOR: &str = "; ";
 
 /// The exclusive upper limit on the text's length in bytes. Stores may rely on this limit.
-const TEXT_BYTES_LIMIT: usize = 256;
+pub(super) const TEXT_BYTES_LIMIT: usize = 256;
 
 /// The text to store if there are no parts. A placeholder is needed because a renewal can replace a mark but cannot
 /// remove it.
-const NO_MARKS: &str = "none";
+pub(super) const NO_MARKS: &str = "none";
 
 /// A text that a lease row stores next to its checkpoint, mainly to record that a shard is idle.
 ///

@@ -130,7 +130,7 @@ fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptio
             ));
         }
     };
-    Ok(SslOptions { mode, roots, always_verifies: false })
+    Ok(SslOptions { mode, roots })
 }
 
 /// Returns the message of the error's source, or an empty string if it has no source.

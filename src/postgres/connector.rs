@@ -115,13 +115,6 @@ impl LoginConfig {
         Self { transport: Some(Arc::new(connector)), ..self }
     }
 
-    /// Makes the built-in connector verify the server's certificate in every `sslmode` that uses TLS.
-    #[cfg(feature = "postgres-tls")]
-    pub(crate) fn always_verifying(mut self) -> Self {
-        self.ssl.always_verifies = true;
-        self
-    }
-
     /// Sets a function that provides the password for each new connection.
     pub(crate) fn with_password<Fut, P, E>(self, password: impl Fn() -> Fut + Send + Sync + 'static) -> Self
     where

@@ -34,8 +34,6 @@ pub(super) enum RootCertSource {
 pub(super) struct SslOptions {
     pub(super) mode: SslMode,
     pub(super) roots: RootCertSource,
-    /// Whether the certificate is verified in every mode. The command-line tool sets this.
-    pub(super) always_verifies: bool,
 }
 
 impl SslOptions {
@@ -47,7 +45,7 @@ impl SslOptions {
             Wire::Prefer => SslMode::Unset,
             _ => SslMode::Require,
         };
-        Self { mode, roots: RootCertSource::Default, always_verifies: false }
+        Self { mode, roots: RootCertSource::Default }
     }
 
     /// Returns the options that apply to `host`, a configuration with a single host.
@@ -75,7 +73,7 @@ impl SslOptions {
         match self.mode {
             SslMode::Disable => (Wire::Disable, None),
             SslMode::Allow => (Wire::Disable, Some(Wire::Require)),
-            SslMode::Prefer => (Wire::Prefer, (is_built_in && !self.always_verifies).then_some(Wire::Disable)),
+            SslMode::Prefer => (Wire::Prefer, is_built_in.then_some(Wire::Disable)),
             SslMode::Unset | SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => (Wire::Require, None),
         }
     }
@@ -132,24 +130,19 @@ mod tests {
 
     #[test]
     fn only_allow_and_prefer_try_a_second_way() {
-        // The mode, whether it always verifies, whether the connector is built in, and the tries.
+        // The mode, whether the connector is built in, and the tries.
         let table = [
-            (SslMode::Unset, false, true, (Wire::Require, None)),
-            (SslMode::Disable, true, true, (Wire::Disable, None)),
-            (SslMode::Allow, false, true, (Wire::Disable, Some(Wire::Require))),
-            (SslMode::Prefer, false, true, (Wire::Prefer, Some(Wire::Disable))),
-            (SslMode::Prefer, true, true, (Wire::Prefer, None)),
-            (SslMode::Prefer, false, false, (Wire::Prefer, None)),
-            (SslMode::Require, false, true, (Wire::Require, None)),
-            (SslMode::VerifyCa, false, true, (Wire::Require, None)),
-            (SslMode::VerifyFull, false, false, (Wire::Require, None)),
+            (SslMode::Unset, true, (Wire::Require, None)),
+            (SslMode::Disable, true, (Wire::Disable, None)),
+            (SslMode::Allow, true, (Wire::Disable, Some(Wire::Require))),
+            (SslMode::Prefer, true, (Wire::Prefer, Some(Wire::Disable))),
+            (SslMode::Prefer, false, (Wire::Prefer, None)),
+            (SslMode::Require, true, (Wire::Require, None)),
+            (SslMode::VerifyCa, true, (Wire::Require, None)),
+            (SslMode::VerifyFull, false, (Wire::Require, None)),
         ];
-        for row @ (mode, always_verifies, is_built_in, tries) in table {
-            assert_eq!(
-                SslOptions { mode, roots: RootCertSource::Default, always_verifies }.modes_to_try(is_built_in),
-                tries,
-                "{row:?}"
-            );
+        for row @ (mode, is_built_in, tries) in table {
+            assert_eq!(SslOptions { mode, roots: RootCertSource::Default }.modes_to_try(is_built_in), tries, "{row:?}");
         }
     }
 }

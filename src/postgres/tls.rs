@@ -50,13 +50,10 @@ enum VerificationLevel {
 
 /// Returns how much of the server's certificate to verify: nothing, that a trusted authority signed it, or also the
 /// host name. Returns `None` if the mode requires root certificates and there are none, which fails the connection.
-fn verification_level(options: &SslOptions, has_roots: bool) -> Option<VerificationLevel> {
-    match options.mode {
-        SslMode::VerifyCa if !options.always_verifies || matches!(options.roots, RootCertSource::File(_)) => {
-            has_roots.then_some(VerificationLevel::Authority)
-        }
+fn verification_level(mode: SslMode, has_roots: bool) -> Option<VerificationLevel> {
+    match mode {
+        SslMode::VerifyCa => has_roots.then_some(VerificationLevel::Authority),
         SslMode::Unset => Some(VerificationLevel::AuthorityAndName),
-        _ if options.always_verifies => Some(VerificationLevel::AuthorityAndName),
         SslMode::VerifyFull => has_roots.then_some(VerificationLevel::AuthorityAndName),
         _ => Some(if has_roots { VerificationLevel::Authority } else { VerificationLevel::Nothing }),
     }
@@ -66,7 +63,7 @@ fn verification_level(options: &SslOptions, has_roots: bool) -> Option<Verificat
 /// message gives the cause and the remedy.
 pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, String> {
     let mut root_certificates = read_roots(options)?;
-    let level = verification_level(options, !root_certificates.is_empty()).ok_or(
+    let level = verification_level(options.mode, !root_certificates.is_empty()).ok_or(
         "there are no roots to verify the certificate of the server: set sslrootcert to a file of them, or to `system`",
     )?;
     let revoked = match default_file("root.crl") {
@@ -89,22 +86,18 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
     Ok(MakeRustlsConnect::new(config))
 }
 
-/// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, plus the
-/// system's roots with `always_verifies`, or if neither that file nor a mode is given.
+/// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, or else the
+/// system's roots if no mode is set.
 fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
     let system_roots = || rustls_native_certs::load_native_certs().certs;
     match &options.roots {
         RootCertSource::System => Ok(system_roots()),
         RootCertSource::File(file) => read_pem_certificates(file, "the file of sslrootcert"),
-        RootCertSource::Default => {
-            let file = default_file("root.crt");
-            let mut roots =
-                file.map_or(Ok(Vec::new()), |file| read_pem_certificates(&file, &file.display().to_string()))?;
-            if options.always_verifies || roots.is_empty() && options.mode == SslMode::Unset {
-                roots.extend(system_roots());
-            }
-            Ok(roots)
-        }
+        RootCertSource::Default => match default_file("root.crt") {
+            Some(file) => read_pem_certificates(&file, &file.display().to_string()),
+            None if options.mode == SslMode::Unset => Ok(system_roots()),
+            None => Ok(Vec::new()),
+        },
     }
 }
 
@@ -239,20 +232,17 @@ mod tests {
             Some(VerificationLevel::Authority),
             Some(VerificationLevel::AuthorityAndName),
         );
-        // Without roots; with a file; and both if it always verifies.
+        // Without roots, and with roots.
         let table = [
-            (SslMode::Unset, [all, all, all, all]),
-            (SslMode::Allow, [nothing, authority, all, all]),
-            (SslMode::Prefer, [nothing, authority, all, all]),
-            (SslMode::Require, [nothing, authority, all, all]),
-            (SslMode::VerifyCa, [None, authority, all, authority]),
-            (SslMode::VerifyFull, [None, all, all, all]),
+            (SslMode::Unset, [all, all]),
+            (SslMode::Allow, [nothing, authority]),
+            (SslMode::Prefer, [nothing, authority]),
+            (SslMode::Require, [nothing, authority]),
+            (SslMode::VerifyCa, [None, authority]),
+            (SslMode::VerifyFull, [None, all]),
         ];
         for (mode, checks) in table {
-            let found = [(false, false), (true, false), (false, true), (true, true)].map(|(has_file, always)| {
-                let roots = if has_file { RootCertSource::File("roots.pem".into()) } else { RootCertSource::Default };
-                verification_level(&SslOptions { mode, roots, always_verifies: always }, has_file)
-            });
+            let found = [false, true].map(|has_roots| verification_level(mode, has_roots));
             assert_eq!(found, checks, "{mode:?}");
         }
     }

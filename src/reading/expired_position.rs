@@ -136,11 +136,6 @@ impl ExpiredPositionDetector {
         }
     }
 
-    /// Returns whether a time is known up to which all records were read.
-    pub(crate) fn has_time(&self) -> bool {
-        self.required_from.or(self.read_until).is_some()
-    }
-
     /// Like [`check_continuity`](Self::check_continuity), for a bounded read.
     ///
     /// Records count as lost if the time up to which all were read has clearly expired, or if a checkpoint has no such
@@ -237,14 +232,6 @@ impl ExpiredPositionDetector {
             _ => Continuity::Lost,
         }
     }
-}
-
-/// Returns whether a bounded read that does not know when its previous run stopped could receive this page without
-/// having lost anything. That is the case if its stop time is before the horizon, or if records are so rare that the
-/// last record of the previous run can have expired with no unread record expiring.
-pub(crate) fn is_expected_for_bounded_read(page: PageTimes<'_>, stop: &StopPoint, retention: i64) -> bool {
-    let horizon = page.now.saturating_sub(retention);
-    matches!(stop, StopPoint::Time(end) if *end < horizon) || mean_gap(page, horizon) > RETENTION_EDGE_MILLIS
 }
 
 /// Returns the mean time between records, in milliseconds, from the retention horizon to the last record of the page.

@@ -15,10 +15,7 @@ use tokio::{sync::OnceCell, time::Instant};
 use crate::{
     budget::{CatchUpTurns, ReadBudget, ShardCount, WaitingBytes},
     config::{
-        max_age::TooOld,
-        position_sink::PositionSink,
-        redelivery::NackReason,
-        settings::{OnDrop, Settings},
+        max_age::TooOld, position_sink::PositionSink, redelivery::NackReason, settings::Settings,
         timing::SAME_CALL_WINDOW,
     },
     error::{
@@ -28,7 +25,7 @@ use crate::{
         work::SubscriptionWork,
     },
     kinesis::Service,
-    lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture},
+    lease::{Consistency, LeaseKey, LeaseStore, Leases, StoreFuture, StreamOrigin},
     position::stop::StopPoint,
     state::failures::probes::DeliveryFilter,
     state::{
@@ -38,7 +35,9 @@ use crate::{
         lifecycle::{CloseCause, Lifecycle},
         pauses::ShardPauses,
         progress::stage::ResequenceStage,
-        queues::{dead_letter_queue::DeadLetterQueue, events::SubscriptionEvents, wakeups::Wakeups},
+        queues::{
+            dead_letter_queue::DeadLetterQueue, due_drops::DueDrop, events::SubscriptionEvents, wakeups::Wakeups,
+        },
         service::{
             fan_out_state::FanOutState, key_distribution::KeyDistribution, lease_reads::LeaseReadTimeout,
             read_health::ReadHealth, retention::RetentionCache, service_clock::ServiceClock,
@@ -194,6 +193,11 @@ impl SubscriptionContext {
             fatal_error: OnceLock::new(),
             given_advice: GivenAdvice::default(),
         })
+    }
+
+    /// Returns the account and the region of the stream, once the stream has been described.
+    pub(crate) fn stream_origin(&self) -> Option<StreamOrigin> {
+        StreamOrigin::new(self.arn.get()?, self.service.region())
     }
 
     pub(crate) fn lease_key(&self, shard: &ShardId) -> LeaseKey {
@@ -487,27 +491,11 @@ impl SubscriptionContext {
         self.pipeline.leases_in_memory.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a delivery that is dropped at this moment counts as acknowledged (A2).
-    ///
-    /// That requires `ack_on_drop()`. During a close, it also requires that the drain has not ended and that the
-    /// delivery is not being dropped along with its pipeline. A drop along with the pipeline logs a warning, unless the
-    /// pipeline ends in `handle`.
-    pub(crate) fn acks_on_drop(&self) -> bool {
-        if self.settings.on_drop != OnDrop::Ack {
-            return false;
+    /// Has the stream confirm a drop at its first poll from the time `at` on (A2).
+    pub(crate) fn confirm_drop_at(&self, at: Instant, due: DueDrop) {
+        if self.pipeline.due_drops.push(at, due) {
+            self.events.wake();
         }
-        if self.lifecycle.is_running() {
-            return true;
-        }
-        if !self.lifecycle.can_settle() {
-            return false;
-        }
-        let is_abandoned = self.pipeline.abandoned_deliveries.is_drop_abandoned();
-        // `handle` has its own report of the records that it leaves unsettled.
-        if is_abandoned && !self.pipeline.ends_in_handle.load(Ordering::Relaxed) {
-            self.warn_of_abandoned_delivery();
-        }
-        !is_abandoned
     }
 
     /// Returns how old a shard's last response may be while the shard is still considered caught up. An older response
@@ -546,6 +534,10 @@ impl SubscriptionContext {
     /// Deliveries in flight can still be settled during the drain. If `cause` carries an error, the stream yields that
     /// error before it ends.
     pub(crate) fn close_because(&self, cause: &CloseCause) {
+        // After any other cause, a poll is no sign that the program goes on: a step may be finishing after an error.
+        if !matches!(cause, CloseCause::Request | CloseCause::Signal) {
+            self.pipeline.due_drops.abandon();
+        }
         let (CloseCause::Failed(error) | CloseCause::Rejections(error)) = cause else {
             self.lifecycle.close(cause, self.settings.drain_timeout);
             return self.events.end();

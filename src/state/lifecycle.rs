@@ -1,9 +1,7 @@
 //! The lifecycle of a subscription: running, then closing for a [`CloseCause`], then over.
 //!
-//! Before a close, [`input_end`] signals to `handle` that an upstream input has ended and a close is due. After a
-//! close, [`abandoned_deliveries`] decides which dropped deliveries must not count as acknowledged.
+//! Before a close, [`input_end`] signals to `handle` that an upstream input has ended and a close is due.
 
-pub(crate) mod abandoned_deliveries;
 pub(crate) mod input_end;
 
 use std::{
@@ -93,6 +91,11 @@ impl Lifecycle {
 
     pub(crate) fn has_reached_stop(&self) -> bool {
         matches!(self.cause(), Some(CloseCause::ReachedStop))
+    }
+
+    /// Returns whether the program or a signal has started the close.
+    pub(crate) fn is_stopped(&self) -> bool {
+        matches!(self.cause(), Some(CloseCause::Request | CloseCause::Signal))
     }
 
     #[inline]

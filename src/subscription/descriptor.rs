@@ -255,8 +255,9 @@ impl KinesisStream {
         self
     }
 
-    /// Lets an exactly-once sink continue at this consumer's checkpoints in the shards for which it has no position. By
-    /// default, such a shard starts at the [`initial_position`](Self::initial_position), with a warning.
+    /// Lets an exactly-once sink continue at this consumer's checkpoints in the shards for which it has no position.
+    /// Without this setting, the subscription ends with [`Invalid`](KinesisError::Invalid) if the sink would get records
+    /// that the consumer has processed without a sink.
     ///
     /// Use this setting to migrate an at-least-once consumer to `PostgresSink`, an `Archive` or
     /// [`resume_from`](Self::resume_from), keeping the same consumer name and lease store. The sink continues after the
@@ -495,8 +496,16 @@ impl KinesisStream {
         self
     }
 
-    /// Acknowledges a delivery when it is dropped. Shorthand for `on_drop(OnDrop::Ack)`. This also acknowledges the
-    /// deliveries that an early `?`, `take_while` or a cancelled future drops: see `docs/cookbook.md`.
+    /// Acknowledges a delivery when it is dropped. Shorthand for `on_drop(OnDrop::Ack)`.
+    ///
+    /// The checkpoint passes a dropped record only once the subscription is polled at least a second later. So a `?` or
+    /// a cancellation that ends the pipeline loses nothing: the next start repeats the last records. A graceful close,
+    /// a hand-over and the end of a bounded read wait for that poll. Capacity and keys are free immediately.
+    ///
+    /// **A failure looks like success if the subscription is still polled a second later,** as when the program swallows
+    /// the error, the error occurs in a spawned task, or it waits that long in an ordered buffer. Nack the record in
+    /// such code. Call [`ack`](crate::Delivery::ack) in a program that ends with `take` or `break`, or that holds
+    /// records until the stream ends, because no poll follows its last drops.
     pub fn ack_on_drop(self) -> Self {
         self.on_drop(OnDrop::Ack)
     }
@@ -572,10 +581,12 @@ impl KinesisStream {
     /// Sets the stream to which records that have exhausted their attempts are written as dead letters. Not set by
     /// default.
     ///
-    /// The dead-letter stream must differ from the source stream. If it does not exist, `subscribe` fails with
+    /// The dead-letter stream must differ from the source stream, and take records that are at least as large.
+    /// Otherwise `subscribe` fails with [`KinesisError::Invalid`]. If it does not exist, `subscribe` fails with
     /// [`KinesisError::DeadLetterStream`], unless [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it.
-    /// The credentials need `kinesis:PutRecord` on it, and `kinesis:DescribeStreamSummary` for the existence check.
-    /// Without the second permission, `subscribe` logs a warning and starts without the check.
+    /// The credentials need `kinesis:PutRecord` on it, and `kinesis:DescribeStreamSummary` for these checks. Without
+    /// the second permission, `subscribe` logs a warning and starts without them, unless both streams have the same
+    /// name, or `dead_letter_if_missing` has an encryption or a retention to copy.
     ///
     /// A record exhausts its attempts through [`reject`](crate::Delivery::reject), or by reaching
     /// [`max_attempts`](Self::max_attempts), which is 5 by default.
@@ -648,11 +659,16 @@ impl KinesisStream {
     /// of shards: at least 1. Not set by default, because a mistyped name should be an error.
     ///
     /// `subscribe` waits up to a minute for the stream to become active. Instances that start together create only one
-    /// stream. The credentials need `kinesis:CreateStream`. The new stream gets the source stream's maximum record
-    /// size, but is never encrypted: if you need encryption, create the stream yourself.
+    /// stream. The credentials need `kinesis:CreateStream`. One shard accepts a thousand dead letters or 1 MiB per
+    /// second.
     ///
-    /// One shard accepts a thousand dead letters or 1 MiB per second. A new stream keeps records for 24 hours; raise
-    /// its retention unless someone checks the dead letters every day.
+    /// The stream gets the source stream's maximum record size, KMS key and retention, and no dead letter is written
+    /// before it is encrypted. The key needs `kinesis:StartStreamEncryption`, and a retention above 24 hours needs
+    /// `kinesis:IncreaseStreamRetentionPeriod`. Each of these changes can delay `subscribe` by up to five minutes. If
+    /// your account cannot use the source's key, create the stream yourself with another key.
+    ///
+    /// **An existing stream gets the key too if it has none, and the retention if it has 24 hours,** because the
+    /// instance that created it may have crashed before it could set them.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
@@ -865,17 +881,16 @@ impl KinesisStream {
     ///   without a written dead letter;
     /// - after a seek, a `reset` or `release` with the command-line tool, an expiry, a change in how
     ///   [aggregated records](Self::refuse_aggregates) are read, or an owner without this setting;
-    /// - with [`ack_on_drop`](Self::ack_on_drop): after a rewind, or if the subscription is dropped before its end;
+    /// - if they follow a record whose [drop](Self::ack_on_drop) does not count yet;
     /// - if a [`stop_at`](Self::stop_at) position lies among them.
     ///
     /// The next reader delivers an unsettled record without repeating the newer, settled records of its key. The old
     /// record can therefore overwrite a newer value, unless the previous owner processed each key in order.
     ///
     /// Leave this setting off if you rely on one unsettled delivery to get the later deliveries repeated: every ack is
-    /// final, including the ack of a cancelled future with [`ack_on_drop`](Self::ack_on_drop). The setting has no
-    /// effect with [`resume_from`](Self::resume_from) or the built-in sinks. A shard whose checkpoint is stuck while
-    /// acks continue costs as many writes as a busy shard. A custom lease store must be able to store a longer
-    /// [`QuietMark`](crate::QuietMark::as_str), which `contract::run_long_mark` tests.
+    /// final. The setting has no effect with [`resume_from`](Self::resume_from) or the built-in sinks. A shard whose
+    /// checkpoint is stuck while acks continue costs as many writes as a busy shard. A custom lease store must be able
+    /// to store a longer [`QuietMark`](crate::QuietMark::as_str), which `contract::run_long_mark` tests.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;

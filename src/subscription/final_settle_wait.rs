@@ -5,7 +5,7 @@
 //! the stream ends, and cannot be distinguished from a slow handler. So the wait times out if no record is settled for
 //! a while.
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
@@ -31,11 +31,11 @@ impl FinalSettleWait {
     /// chunks.
     ///
     /// The read ends once all records are settled, or once `unsettled` has not changed for a timeout. The timeout is
-    /// longer while a resequencer or a fold waits for a record.
-    pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, now: Instant) -> ReadEndAction {
+    /// longer while a resequencer or a fold waits for a record, and `extra` is added to it.
+    pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, extra: Duration, now: Instant) -> ReadEndAction {
         self.0.take_if(|(before, _)| *before != unsettled);
         let (_, since) = *self.0.get_or_insert((unsettled, now));
-        let end = since + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
+        let end = since + extra + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
         if unsettled.records == 0 || now >= end {
             ReadEndAction::End
         } else if now >= since + READ_END_FLUSH_DELAY {
@@ -48,8 +48,6 @@ impl FinalSettleWait {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     // B6
@@ -69,7 +67,7 @@ mod tests {
             (0, 2, false, 72_000, ReadEndAction::End),
         ] {
             assert_eq!(
-                verdicts.next_action(UnsettledSummary { records, arrivals, has_gap }, at(now)),
+                verdicts.next_action(UnsettledSummary { records, arrivals, has_gap }, Duration::ZERO, at(now)),
                 expected,
                 "at {now}"
             );

@@ -16,7 +16,6 @@ use futures::{Stream, stream::FusedStream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
-    config::settings::OnDrop,
     delivery::{
         Delivery,
         step::poll_scope::{self, StepRegistration},
@@ -27,9 +26,12 @@ use crate::{
         context::SubscriptionContext,
         failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
         job::RangeProgress,
-        lifecycle::{CloseCause, abandoned_deliveries::StreamEnd},
+        lifecycle::CloseCause,
         progress::stage::ResequenceStage,
-        queues::events::{NackedRecord, Redelivery, SubscriptionEvent},
+        queues::{
+            due_drops::DueDrop,
+            events::{NackedRecord, Redelivery, SubscriptionEvent},
+        },
         shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnresolvedCause, UnsettledSummary},
         watchdog::subscription_watch::IntendedWaits,
     },
@@ -103,7 +105,7 @@ pub struct Subscription {
     /// reported to the watchdog as an intended wait.
     declared_linger: Duration,
     registration: StepRegistration,
-    end: Option<StreamEnd>,
+    has_ended: bool,
 }
 
 impl Subscription {
@@ -131,7 +133,7 @@ impl Subscription {
             final_wait: FinalSettleWait::default(),
             declared_linger: Duration::ZERO,
             registration: StepRegistration::default(),
-            end: None,
+            has_ended: false,
         }
     }
 
@@ -171,7 +173,7 @@ impl Subscription {
     /// # Cancel safety
     ///
     /// Once the future has been polled, closing continues even if the future is dropped. Dropping the future loses the
-    /// report and drops the subscription, after which dropping a delivery never acknowledges it.
+    /// report, and drops the subscription.
     pub async fn close(self) -> CloseReport {
         self.closer().close().await
     }
@@ -195,7 +197,7 @@ impl Subscription {
         mut hides: impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
         self.registration.register(&self.context);
-        if self.end.is_some() {
+        if self.has_ended {
             return Poll::Ready(None);
         }
         // Warn here rather than at the end of the stream, because a second `handle` returns before it reaches the end.
@@ -215,6 +217,7 @@ impl Subscription {
             if self.coop.poll_proceed(now, cx).is_pending() && self.context.lifecycle.is_running() {
                 return Poll::Pending;
             }
+            self.confirm_drops(now);
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
@@ -264,23 +267,53 @@ impl Subscription {
     /// Returns the next item of a subscription that has started to close: the error of a failed bounded read, unless a
     /// step of the library returns it, and then the end (B6).
     #[cold]
-    fn poll_end(&mut self, cx: &Context<'_>) -> Poll<Option<Item>> {
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
         let context = &self.context;
         let is_reported = self.has_failed || context.job.has_reporting_step();
         // A combinator such as `collect` settles its records only after the end, and would drop them at an error.
         let awaits_end = || context.lifecycle.has_reached_stop() && self.unsettled().records > 0;
-        if !context.settings.must_reach_stop || is_reported || awaits_end() {
+        let yields_outcome = context.settings.must_reach_stop && !is_reported && !awaits_end();
+        // No poll follows the end, so the drops of the drain could not be confirmed.
+        let awaits_drops = context.settings.acks_on_drop() && context.lifecycle.is_stopped();
+        if !yields_outcome && !awaits_drops {
             return Poll::Ready(None);
         }
         // An error cancels the program's calls and may end its process, so the drain and the checkpoints come first.
         context.events.register(cx.waker());
         if !context.lifecycle.is_over() {
             poll_scope::request_flush(context);
+            if self.next_drops_at().is_some_and(|at| self.timer.poll(at, cx).is_ready()) {
+                cx.waker().wake_by_ref();
+            }
             return Poll::Pending;
         }
-        let error = context.job_outcome().err();
-        self.has_failed = error.is_some();
+        let error = if yields_outcome { context.job_outcome().err() } else { None };
+        self.has_failed |= error.is_some();
         Poll::Ready(error.map(Err))
+    }
+
+    /// Returns whether this poll shows that the program has outlived its drops (A2). A step that holds back also polls
+    /// after an error.
+    #[inline]
+    fn confirms_drops(&self) -> bool {
+        self.context.settings.acks_on_drop() && !poll_scope::is_held_back()
+    }
+
+    #[inline]
+    fn confirm_drops(&self, now: Instant) {
+        while self.confirms_drops()
+            && let Some(due) = self.context.pipeline.due_drops.pop_due(now)
+        {
+            match due {
+                DueDrop::Settled(shard) => self.shards.get(&shard).iter().for_each(|shard| shard.confirm_drops(now)),
+                DueDrop::Held(delivery) => delivery.confirm(),
+            }
+        }
+    }
+
+    /// Returns when the stream has to be polled again to confirm drops.
+    fn next_drops_at(&self) -> Option<Instant> {
+        if self.confirms_drops() { self.context.pipeline.due_drops.next_due() } else { None }
     }
 
     /// Lets the prober serve a request for a probe (B3). Returns `true` if a probe has become the next record.
@@ -358,9 +391,14 @@ impl Subscription {
             self.context.wakeups.request_pass();
             return Poll::Ready(());
         }
-        let end_action = progress.is_some().then(|| self.unsettled()).map(|it| self.final_wait.next_action(it, now));
+        // A call can acknowledge by dropping only before the end, so it gets the time of the drain now.
+        let settings = &self.context.settings;
+        let extra_wait = if settings.acks_on_drop() { settings.drain_timeout } else { Duration::ZERO };
+        let unsettled = progress.is_some().then(|| self.unsettled());
+        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, extra_wait, now));
         let recheck_at = match end_action {
             Some(ReadEndAction::End) if progress.is_some_and(|progress| progress.awaits_peers()) => None,
+            Some(ReadEndAction::End) if self.next_drops_at().is_some() => None,
             Some(ReadEndAction::End) => {
                 self.context.close_because(&CloseCause::ReachedStop);
                 return Poll::Ready(());
@@ -383,7 +421,8 @@ impl Subscription {
         if filter.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_) | ReadEndAction::End)) {
             poll_scope::request_flush(&self.context);
         }
-        let times = [self.check_events_at.filter(|_| filter.allows_redeliveries), filter.next_probe_at, recheck_at];
+        let redelivery_at = self.check_events_at.filter(|_| filter.allows_redeliveries);
+        let times = [redelivery_at, filter.next_probe_at, recheck_at, self.next_drops_at()];
         times.into_iter().flatten().min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
@@ -415,9 +454,7 @@ impl Subscription {
         self.final_wait = FinalSettleWait::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);
         match item {
-            Poll::Ready(None) => {
-                self.end = Some(StreamEnd::now(self.context.lifecycle.has_reached_stop()));
-            }
+            Poll::Ready(None) => self.has_ended = true,
             Poll::Ready(Some(Err(error))) => self.has_failed |= error.class() == ErrorClass::Fatal,
             // Records that an earlier owner left unsettled are likely to fail again, so their first delivery does not
             // count: the probe continues to the first record after them.
@@ -544,13 +581,13 @@ impl Stream for Subscription {
 
     /// The upper bound is zero once the stream has ended or has yielded a fatal error.
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (0, (self.end.is_some() || self.has_failed).then_some(0))
+        (0, (self.has_ended || self.has_failed).then_some(0))
     }
 }
 
 impl FusedStream for Subscription {
     fn is_terminated(&self) -> bool {
-        self.end.is_some()
+        self.has_ended
     }
 }
 
@@ -558,18 +595,11 @@ impl Drop for Subscription {
     /// Starts closing the subscription. The close waits for deliveries in flight only if a combinator drops the
     /// subscription while `handle` or a chunk-writing step polls it.
     fn drop(&mut self) {
-        self.context.pipeline.abandoned_deliveries.on_subscription_drop(self.end);
         // If a combinator drops the subscription while `handle` or a chunk-writing step polls it, that step keeps
         // working on the last deliveries, so close with a drain.
         let cause = if self.registration.is_polled_by_terminal_step() {
             CloseCause::InputMovedOn
         } else {
-            // A program that nacks a record and exits early also drops the unwritten rest of its chunk, and
-            // `OnDrop::Ack` acknowledges those drops. Withdraw the remembered acks, so that the next owner repeats the
-            // records (A17).
-            if self.end.is_none() && self.context.settings.on_drop == OnDrop::Ack {
-                self.shards.all().iter().for_each(|shard| shard.withdraw_acks());
-            }
             CloseCause::Dropped { unsettled: self.unsettled().records }
         };
         self.context.close_because(&cause);

@@ -15,16 +15,11 @@ const MAX_COUNTED_BUDGET: u32 = 256;
 pub(crate) struct CoopSnapshot(u32);
 
 impl CoopSnapshot {
-    /// Takes a snapshot of the current task's budget. If the budget is unlimited, the snapshot always stays current.
+    /// Takes a snapshot of the current task's budget. Returns `None` if the budget is unlimited, because the snapshot
+    /// would then stay current forever.
     ///
     /// This consumes an eighth of the budget, so that a refill is detectable even after the next poll has completed a
     /// few operations.
-    pub(crate) fn capture() -> Self {
-        Self::try_capture().unwrap_or(Self(MAX_COUNTED_BUDGET))
-    }
-
-    /// Like [`capture`](Self::capture), but returns `None` if the budget is unlimited, because the snapshot would then
-    /// stay current forever.
     pub(crate) fn try_capture() -> Option<Self> {
         let budget = remaining_budget();
         (budget < MAX_COUNTED_BUDGET).then(|| Self(budget - spend_budget(budget / 8)))
@@ -81,7 +76,7 @@ mod tests {
     // A2
     #[tokio::test]
     async fn a_mark_is_current_until_an_operation_or_a_yield() {
-        let mark = CoopSnapshot::capture();
+        let mark = CoopSnapshot::try_capture().unwrap();
         assert!(mark.is_current());
         coop::consume_budget().await;
         assert!(!mark.is_current());
@@ -94,7 +89,7 @@ mod tests {
     #[tokio::test]
     async fn marks_never_exhaust_the_budget() {
         for _ in 0..1_000 {
-            CoopSnapshot::capture();
+            CoopSnapshot::try_capture().unwrap();
         }
         assert!(has_budget_remaining());
     }
@@ -102,7 +97,7 @@ mod tests {
     // A2
     #[test]
     fn without_a_budget_a_mark_stays_current() {
-        let mark = CoopSnapshot::capture();
+        let mark = CoopSnapshot::try_capture().unwrap();
         assert!(mark.is_current());
     }
 }

@@ -30,7 +30,14 @@ async fn numbers(kinesis: &Emulator) -> KinesisStream {
 }
 
 async fn broker(kinesis: &Emulator) -> ConnectedKinesisBroker {
-    KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials().connect().await.unwrap()
+    KinesisBroker::new()
+        .consumer("default")
+        .endpoint(kinesis.endpoint())
+        .region("us-east-1")
+        .test_credentials()
+        .connect()
+        .await
+        .unwrap()
 }
 
 async fn write(archive: &Archive, records: Subscription) -> Result<(), KinesisError> {
@@ -125,7 +132,7 @@ async fn a_refusal_that_needs_a_person_becomes_lasting_with_its_cause() {
 async fn the_store_of_a_broker_has_the_keys_and_the_region_of_its_profile() {
     let kinesis = Emulator::start();
     if crate::is_child() {
-        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).connect().await.unwrap();
+        let broker = KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).connect().await.unwrap();
         assert!(broker.s3_store("s3://bucket/logs").unwrap_err().to_string().contains("without `s3://`"));
         let archive = Archive::new(broker.s3_store(BUCKET).unwrap(), "");
         let records = broker.subscribe(archive.resume(numbers(&kinesis).await)).await.unwrap();
@@ -164,7 +171,13 @@ async fn an_archive_goes_on_with_the_keys_that_have_replaced_expired_ones() {
     write_key("old");
     let kinesis = Emulator::start();
     let server = S3Server::start().await;
-    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").connect().await.unwrap();
+    let broker = KinesisBroker::new()
+        .consumer("default")
+        .endpoint(kinesis.endpoint())
+        .region("us-east-1")
+        .connect()
+        .await
+        .unwrap();
     let store = broker.s3_store_with(BUCKET, |builder| builder.with_allow_http(true).with_endpoint(&server.endpoint));
     let archive = Archive::new(store.unwrap(), "");
     let records = broker.subscribe(archive.resume(numbers(&kinesis).await)).await.unwrap();

@@ -8,7 +8,7 @@ use tokio::time::{Duration, sleep, timeout};
 mod failures;
 mod faulty;
 mod instances;
-mod table;
+pub(crate) mod table;
 mod user_store;
 
 const STREAM: &str = "stream";
@@ -44,7 +44,8 @@ fn hiding() -> KinesisStream {
 }
 
 async fn reading(kinesis: &Emulator, store: impl LeaseStore, stream: KinesisStream) -> Subscription {
-    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(store);
+    let broker =
+        KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).test_credentials().lease_store(store);
     broker.connect().await.unwrap().subscribe(stream).await.unwrap()
 }
 

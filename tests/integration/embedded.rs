@@ -358,7 +358,7 @@ fn hiding() -> KinesisStream {
 }
 
 fn broker(kinesis: &Emulator, store: impl LeaseStore) -> KinesisBroker {
-    KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(store)
+    KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).test_credentials().lease_store(store)
 }
 
 async fn fill(kinesis: &Emulator, from: usize, to: usize) {

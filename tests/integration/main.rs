@@ -18,6 +18,7 @@ mod exporters;
 mod fan_out;
 mod faults;
 mod glue;
+mod identities;
 mod kcl;
 mod layers;
 mod links;

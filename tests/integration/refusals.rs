@@ -15,8 +15,6 @@ use kinesis_stream::{
 use kinesis_stream_support::{AwsError, Emulator, Harness, Op, ScriptedCredentials, chain};
 use tokio::time::{Duration, timeout};
 
-use crate::log::Log;
-
 const STREAM: &str = "stream";
 
 async fn kinesis() -> Emulator {
@@ -381,26 +379,4 @@ async fn an_endpoint_takes_precedence_over_the_one_of_an_sdk_config() {
     let broker = broker.test_credentials().connect().await.unwrap();
     broker.publisher().publish(STREAM, Outgoing::new("key", "payload")).await.unwrap();
     assert_eq!(kinesis.faults().count(Op::PutRecord), 1);
-}
-
-// L3
-#[tokio::test]
-async fn a_warning_names_each_setting_that_a_clone_cannot_change() {
-    let kinesis = kinesis().await;
-    let common = broker(&kinesis);
-    let first = || common.clone().region("us-east-1");
-    let _connected = first().connect().await.unwrap();
-    let other = first().endpoint("http://127.0.0.1:1").call_timeout(Duration::from_secs(5));
-    let table = [
-        (first().consumer("other").owner_id("other"), None),
-        (common.clone().region("eu-west-1"), Some("settings=\"region\"")),
-        (other.wire_format(kinesis_stream::WireFormat::Json), Some("endpoint, call_timeout, wire_format")),
-    ];
-    for (clone, named) in table {
-        let log = Log::capture();
-        drop(clone.connect().await.unwrap());
-        let lines = log.with(&["WARN", "a clone of a broker"]);
-        assert_eq!(lines.len(), usize::from(named.is_some()), "{named:?}");
-        assert!(lines.iter().zip(named).all(|(line, named)| line.contains(named)), "{lines:?}");
-    }
 }

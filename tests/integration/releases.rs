@@ -84,7 +84,8 @@ fn shard(index: usize) -> String {
 async fn start(shards: u32, store: impl LeaseStore) -> (Emulator, ConnectedKinesisBroker) {
     let kinesis = Emulator::start();
     kinesis.create_stream(STREAM, shards).await;
-    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+    let broker =
+        KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     (kinesis, broker.owner_id("new").lease_store(store).connect().await.expect("the configuration is complete"))
 }
 

@@ -227,7 +227,7 @@ impl Consumer {
     async fn start(kinesis: &Emulator, rows: &MemoryLeaseStore, checker: &Shared, mut rng: Rng) -> Self {
         let dead = Arc::new(AtomicBool::new(false));
         let table = Table { rows: rows.clone(), checker: Arc::clone(checker), dead: Arc::clone(&dead) };
-        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials();
+        let broker = KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).test_credentials();
         let broker = broker.lease_store(table).call_timeout(Duration::from_secs(2)).connect().await.unwrap();
         let subscription = loop {
             // `subscribe` fails at the first call that fails permanently.

@@ -18,7 +18,11 @@ const SEAL: &str = "seal";
 
 /// An instance on this harness and this store, with a unique owner id.
 pub(crate) async fn instance(harness: &Harness, store: &(impl LeaseStore + Clone)) -> ConnectedKinesisBroker {
-    let broker = KinesisBroker::new().endpoint(harness.endpoint()).test_credentials().lease_store(store.clone());
+    let broker = KinesisBroker::new()
+        .consumer("default")
+        .endpoint(harness.endpoint())
+        .test_credentials()
+        .lease_store(store.clone());
     broker.connect().await.expect("the configuration is complete")
 }
 

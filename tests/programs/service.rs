@@ -39,7 +39,7 @@ pub(crate) fn broker(client: SharedHttpClient, leases: impl LeaseStore) -> Kines
         .http_client(client)
         .build();
     // The owner's name seeds a subscription's jitter, so a fixed name makes it repeat. A publisher's jitter is random.
-    KinesisBroker::from_config(config).owner_id("test").lease_store(leases)
+    KinesisBroker::from_config(config).consumer("default").owner_id("test").lease_store(leases)
 }
 
 /// Connects to so many shards, each with this backlog.

@@ -258,7 +258,11 @@ mod chunks {
         dynamodb.create_table("leases", "leaseKey").await;
         let table = dynamodb.faulty(&faults);
         let leases = DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).region("us-east-1");
-        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+        let broker = KinesisBroker::new()
+            .consumer("default")
+            .endpoint(kinesis.endpoint())
+            .region("us-east-1")
+            .test_credentials();
         let broker = broker.lease_store(leases.test_credentials()).connect().await.unwrap();
         let stream = KinesisStream::reliable("quakes").stop_at_tip();
 

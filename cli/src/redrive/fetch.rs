@@ -98,7 +98,7 @@ impl<'a> Fetcher<'a> {
             selection::lease_edits(wanted.stream(), &shards, slice::from_ref(shard), &wanted.position(), description)?;
         edit::apply(&leases, &rows, false).await?;
         let broker = self.access.broker().await?.lease_store(leases).connect().await?;
-        let stream = KinesisStream::reliable(wanted.stream()).consumer(selection::CONSUMER).ack_on_drop();
+        let stream = KinesisStream::reliable(wanted.stream()).consumer(selection::CONSUMER);
         let stream = stream.initial_position(KinesisPosition::latest()).yield_handled_errors();
         let stream = stream.read_limit(1).stop_at(KinesisPosition::after(shard.clone(), number.clone()));
         log::suppress_unread_warnings();
@@ -115,8 +115,11 @@ async fn first_if_matching(mut records: Subscription, wanted: &Record) -> Result
     let number = wanted.sequence_number();
     let mut attempts = 1;
     while let Some(item) = records.next().await {
-        match item.map(|delivery| delivery.into_parts().0) {
-            Ok(record) => return Ok(is_same_record(&record, wanted).then(|| record.into())),
+        match item.map(Delivery::into_parts) {
+            Ok((record, acker)) => {
+                acker.ack();
+                return Ok(is_same_record(&record, wanted).then(|| record.into()));
+            }
             Err(KinesisError::AggregatedRecord { sequence_number, partition_key, data, .. }) => {
                 let key = partition_key.as_deref().unwrap_or(number.as_str());
                 return Ok((sequence_number == *number).then(|| Outgoing::new(key, data)));

@@ -129,7 +129,7 @@ impl Site {
     }
 
     async fn broker(&self, owner: &str) -> ConnectedKinesisBroker {
-        let broker = KinesisBroker::new().endpoint(self.kinesis.endpoint()).test_credentials();
+        let broker = KinesisBroker::new().consumer("default").endpoint(self.kinesis.endpoint()).test_credentials();
         broker.consumer("billing").owner_id(owner).lease_store(self.leases()).connect().await.unwrap()
     }
 

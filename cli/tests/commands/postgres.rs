@@ -62,7 +62,7 @@ mod anywhere {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL"]
-async fn tls_needs_a_certificate_that_is_trusted() {
+async fn a_server_is_verified_unless_it_is_local_or_the_mode_says_otherwise() {
     let site = site(1, "").await;
     site.put(&["a"]).await;
     super::settle(&site, 1).await;
@@ -73,14 +73,14 @@ async fn tls_needs_a_certificate_that_is_trusted() {
         command.env("KINESIS_STREAM_POSTGRES", url() + options);
         finish(command.envs(roots.map(|file| ("SSL_CERT_FILE", file))), b"").await
     };
-    for options in ["", "?sslmode=require", "?sslmode=verify-ca", "?sslmode=verify-full"] {
+    for options in ["?host=one.db.test&hostaddr=127.0.0.1", "?sslrootcert=system"] {
         let refused = leases(options, None).await.failed(1);
         assert!(refused.contains("invalid peer certificate") && refused.contains("add sslrootcert=FILE"), "{refused}");
     }
     let file = env::var("EXACTLY_ONCE_POSTGRES_CERT").unwrap();
-    for (options, roots) in
-        [("?sslmode=require", Some(&*file)), (&format!("?sslmode=verify-full&sslrootcert={file}"), None)]
-    {
+    let verified = format!("?sslmode=verify-full&sslrootcert={file}");
+    let table = [("", None), ("?sslmode=require", None), ("?sslrootcert=system", Some(&*file)), (&verified, None)];
+    for (options, roots) in table {
         assert_eq!(super::fields(&leases(options, roots).await.json(), "state"), ["free"]);
     }
 }

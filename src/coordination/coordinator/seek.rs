@@ -8,6 +8,7 @@ use tokio::{
 use crate::{
     coordination::planner::PlannerStart,
     error::KinesisError,
+    lease::StreamOrigin,
     position::stop::StopPoint,
     position::{
         KinesisPosition, Position, RequestedPosition, StartSettings,
@@ -56,12 +57,14 @@ impl StreamStartInfo {
         &self,
         StartSettings { forced, initial, is_initial_ago }: StartSettings,
         stop: Option<StopPoint>,
+        origin: Option<StreamOrigin>,
     ) -> PlannerStart {
         let tip = tip_timestamp(self.service_now.at_least);
         let initial = ResolvedStart::new(initial, is_initial_ago, tip);
         PlannerStart {
             stop: stop.map(|stop| (stop, self.service_now.at_least)),
             created: self.created,
+            origin,
             initial,
             forced: forced.map(|forced| ResolvedStart::new(forced, false, tip)),
         }

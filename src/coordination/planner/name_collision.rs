@@ -1,20 +1,39 @@
-//! Detects lease rows that a live instance holds for another stream of the same name, for example in another region
-//! (H7).
+//! Detects lease rows of another stream of the same name, for example in another region (H7).
 //!
-//! No instance reads the affected shards of this stream. The instances of a recreated stream also hold such rows, but
-//! only until they notice the recreation or their leases expire.
+//! A row that names the origin of its stream proves that. Without an origin, the only sign is a live instance that holds
+//! the row. The instances of a recreated stream also hold such rows, but only until they notice the recreation or their
+//! leases expire.
 
 use tokio::time::Instant;
 
 use super::{pass_context::PassContext, table::LeaseHolder};
 use crate::{
     error::{KinesisError, chain::ErrorChain},
-    lease::Lease,
+    lease::{Lease, StreamOrigin},
 };
 
 /// Advice for error messages: a name collision looks like a recreated stream, and this text explains the fix.
 pub(super) const ADVICE: &str = "if streams of this name in several regions or accounts share the lease table, they \
                                  overwrite each other's checkpoints: subscribe to all but one by their ARNs";
+
+/// Returns an error if a row belongs to a stream in another account or region than `own`. Taking that row would discard
+/// its checkpoint.
+pub(super) fn check_origin(
+    PassContext { identity, stream, table, .. }: PassContext<'_>,
+    own: Option<&StreamOrigin>,
+) -> Option<KinesisError> {
+    let own = own?;
+    // An emulator serves the same stream under any region.
+    let of_other_streams = table.rows().filter(|row| row.stream_created != stream.created);
+    let other = of_other_streams.filter_map(StreamOrigin::of_row).find(|origin| origin != own)?;
+    let problem = format!(
+        "the lease store has the checkpoints of consumer {:?} for the stream of this name of {other}, and this one is of \
+         {own}. Check the region and the endpoint. To read both streams, use another lease store or consumer name, or \
+         subscribe to this one by its ARN",
+        identity.consumer
+    );
+    Some(KinesisError::invalid("stream", problem))
+}
 
 /// Tracks how long a live instance has held rows for another stream of the same name, and whether the error was logged.
 #[derive(Clone, Copy, Debug, Default)]

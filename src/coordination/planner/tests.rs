@@ -20,7 +20,7 @@ impl Driven {
         let now = Instant::now();
         let identity = SubscriptionIdentity { consumer: "c".into(), stream: "s".into(), owner: "me".into() };
         let [initial, forced] = [Position::Latest, forced].map(|position| ResolvedStart::new(position, false, 9));
-        let starts = PlannerStart { created: None, initial, forced: Some(forced), stop: None };
+        let starts = PlannerStart { created: None, origin: None, initial, forced: Some(forced), stop: None };
         let mut planner = Planner::new(identity, Settings::default(), starts, now);
         let shard = |id: &str, parents: &[&str]| {
             let parents = parents.iter().map(|parent| ShardId::from(*parent)).collect();

@@ -494,15 +494,13 @@ impl StepInput {
         }
     }
 
-    /// Closes the subscriptions before `handle` drops its pipeline, and ensures that this drop acknowledges no
-    /// deliveries, even with `ack_on_drop()`.
+    /// Closes the subscriptions before `handle` drops its pipeline.
     pub(crate) fn abandon(&mut self) {
         // A panic may have kept the last poll from collecting the subscriptions that it discovered.
         self.add_discovered_sources();
         self.on_end();
         self.set_saturated(false);
         self.hold_back.release();
-        self.contexts().for_each(|context| context.pipeline.abandoned_deliveries.abandon_all());
         self.close(&CloseCause::HandleEnded);
     }
 

@@ -1,31 +1,69 @@
-//! Warns if a local run is about to write to the lease table of a deployed consumer (L3).
+//! Refuses a local run on the lease table of a deployed consumer (L3).
 //!
 //! The broker's `endpoint` does not apply to the store, so a run against a Kinesis emulator can end up using a table on
-//! AWS. The emulator's stream has a different creation time than the real stream, so it counts as recreated, and taking
-//! its leases discards their checkpoints.
+//! AWS. It would write rows that the deployed consumer cannot use, and discard the checkpoints of rows that name no
+//! origin.
 
+use std::sync::{Arc, OnceLock};
+
+use aws_smithy_runtime_api::{
+    box_error::BoxError,
+    client::{
+        interceptors::{Intercept, context::BeforeTransmitInterceptorContextRef},
+        runtime_components::RuntimeComponents,
+    },
+};
+use aws_smithy_types::config_bag::ConfigBag;
 use http::Uri;
 
-use crate::lease::Endpoints;
+use crate::{
+    aws::destination::destination,
+    error::service::{StoreError, StoreErrorKind},
+    lease::Endpoints,
+};
 
-/// Records the endpoint that a scan is sent to. On the first scan, warns if the table is on AWS but Kinesis is not.
-/// Such a run against an emulator could erase the checkpoints of a deployed consumer.
-///
-/// `is_explicit` means that the user has set the store's endpoint and so chose that table deliberately, which
-/// suppresses the warning.
-pub(super) fn record_table_endpoint(table: &str, table_endpoint: &str, is_explicit: bool) {
-    let Some(endpoints) = Endpoints::current() else { return };
-    let is_first = endpoints.store.set(table_endpoint.to_owned()).is_ok();
-    let Some(kinesis_endpoint) = endpoints.kinesis.get() else { return };
-    if is_first && !is_explicit && is_on_aws(table_endpoint) && !is_on_aws(kinesis_endpoint) {
-        tracing::warn!(
-            table,
-            table_endpoint,
-            kinesis_endpoint,
-            "the lease table is on AWS, but the stream is not: this run can erase the checkpoints of a deployed \
-             consumer. Set `endpoint` and `test_credentials` on the lease store too. If you mean the table on AWS, set \
-             the store's `endpoint` to its URL"
-        );
+/// Records the endpoint that a scan is sent to, and stops the scan if the table is on AWS but Kinesis is not.
+#[derive(Clone, Debug)]
+pub(super) struct EndpointCheck {
+    /// Whether the user has set the store's endpoint, and so has chosen that table deliberately.
+    is_explicit: bool,
+    refusal: Arc<OnceLock<StoreError>>,
+}
+
+impl EndpointCheck {
+    pub(super) fn new(is_explicit: bool) -> Self {
+        Self { is_explicit, refusal: Arc::default() }
+    }
+
+    /// Returns the reason if this check has stopped the scan, and otherwise `error`.
+    pub(super) fn explain(&self, error: StoreError) -> StoreError {
+        self.refusal.get().cloned().unwrap_or(error)
+    }
+}
+
+impl Intercept for EndpointCheck {
+    fn name(&self) -> &'static str {
+        "EndpointCheck"
+    }
+
+    fn read_before_transmit(
+        &self,
+        context: &BeforeTransmitInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let Some(endpoints) = Endpoints::current() else { return Ok(()) };
+        let table = endpoints.store.get_or_init(|| destination(context));
+        let Some(kinesis) = endpoints.kinesis.get() else { return Ok(()) };
+        if self.is_explicit || !is_on_aws(table) || is_on_aws(kinesis) {
+            return Ok(());
+        }
+        let refusal = StoreError::new(format!(
+            "the lease table is on AWS, but the stream is not: a run against {kinesis} could erase the checkpoints of a \
+             deployed consumer. Set `endpoint` and `test_credentials` on the lease store too. If you mean the table on \
+             AWS, set the store's `endpoint` to {table}"
+        ));
+        Err(self.refusal.get_or_init(|| refusal.with_kind(StoreErrorKind::Unusable)).clone().into())
     }
 }
 

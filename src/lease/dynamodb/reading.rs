@@ -8,12 +8,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{
     DynamoDbLeaseStore,
     attribute::{AttributeMap, KEY, text},
-    endpoint_mismatch::record_table_endpoint,
+    endpoint_mismatch::EndpointCheck,
     row::LeaseItem,
     table::CallLabel,
 };
 use crate::{
-    aws::destination::OnDestination,
     error::service::StoreError,
     lease::{Consistency, Lease, LeaseKey, Leases},
 };
@@ -102,6 +101,7 @@ impl DynamoDbLeaseStore {
         start_key: Option<AttributeMap>,
         consistency: Consistency,
     ) -> Result<(Vec<AttributeMap>, Option<AttributeMap>), StoreError> {
+        let check = EndpointCheck::new(self.table.source.endpoint().is_some());
         let send = |client: Client| {
             let mut call = client
                 .scan()
@@ -114,13 +114,10 @@ impl DynamoDbLeaseStore {
                     .expression_attribute_names("#key", KEY)
                     .expression_attribute_values(":prefix", text(prefix));
             }
-            let table = Arc::clone(&self.table.name);
-            let is_explicit = self.table.source.endpoint().is_some();
-            call.customize()
-                .interceptor(OnDestination(move |url: String| record_table_endpoint(&table, &url, is_explicit)))
-                .send()
+            call.customize().interceptor(check.clone()).send()
         };
-        let page = self.table.call(CallLabel { operation: "Scan", row: None }, send).await?;
+        let page = self.table.call(CallLabel { operation: "Scan", row: None }, send).await;
+        let page = page.map_err(|error| check.explain(error))?;
         Ok((page.items.unwrap_or_default(), page.last_evaluated_key.filter(|key| !key.is_empty())))
     }
 

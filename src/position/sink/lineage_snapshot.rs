@@ -135,6 +135,14 @@ impl LineageSnapshot {
         }
     }
 
+    /// Returns whether the lease rows show that the consumer has had a sink for `shard`. A shard that had ended before
+    /// the sink was adopted has no mark of its own, so those of its descendants count too.
+    pub(crate) fn has_had_sink(&self, shard: &ShardId) -> bool {
+        std::iter::once(shard)
+            .chain(self.descendants(shard))
+            .any(|shard| self.shard(shard).marks.settled_stamp.is_some())
+    }
+
     /// Returns all descendants of `shard` in breadth-first order, each once, excluding `shard` itself.
     fn descendants<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a ShardId> {
         let (mut queue, mut seen) = (VecDeque::from([shard]), BTreeSet::from([shard]));

@@ -49,7 +49,7 @@ impl<'a> OpeningDecision<'a> {
     ///
     /// The lease row and the sink are then left unchanged until a record is settled, so that `adopt_checkpoints` still
     /// works after a failed start.
-    fn is_row_foreign(&self) -> bool {
+    pub(crate) fn is_row_foreign(&self) -> bool {
         self.starts_before_checkpoint()
             && self.reason != StartReason::BackToOriginalStart
             && self.sources.sink.started_at.is_none()

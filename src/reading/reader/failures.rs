@@ -16,7 +16,7 @@ use crate::{
     },
     position::{Origin, Position, RequestedPosition},
     reading::{
-        expired_position::{Continuity, ExpiredPositionDetector, PageTimes, is_expected_for_bounded_read},
+        expired_position::{Continuity, ExpiredPositionDetector, PageTimes},
         giving_up::{GiveUpContext, ReadRetryDecision},
         pacing::ReadOutcome,
         quiet::QuietStretch,
@@ -267,21 +267,14 @@ impl ShardReader {
         let (Some(now), Some(&Some(at_start))) = (now, context.retention.at_start.get()) else { return true };
         let page =
             PageTimes { records: &response.records, is_at_tip: response.response_lag == Some(Duration::ZERO), now };
-        let has_no_history = self.is_only_sink_durable() && !self.expired_position.has_time();
         let classify = |retention| {
             let (retention, position) = (millis(retention), &self.expired_position);
-            let continuity = position.check_continuity(&self.resume_at, page, retention);
             match context.stop_point.get().zip(context.job.start.get()) {
-                Some((stop, _)) if has_no_history => {
-                    let is_expected =
-                        continuity == Continuity::Lost && is_expected_for_bounded_read(page, stop, retention);
-                    if is_expected { Continuity::PossibleLoss } else { continuity }
-                }
                 // Nothing has expired in a stream that is younger than its retention.
                 Some((stop, job)) if job.stream_created < now.saturating_sub(retention) => {
                     position.check_job(&self.resume_at, page, stop, retention)
                 }
-                _ => continuity,
+                _ => position.check_continuity(&self.resume_at, page, retention),
             }
         };
         // The retention may have changed since the start. Fetch it only if the minimum or the initial retention
@@ -311,10 +304,6 @@ impl ShardReader {
             }
             Continuity::Lost => {
                 self.on_checkpoint_lost(None);
-                // A daily job that runs on time gets here on every run, so only the log and the statistics show this.
-                if has_no_history && context.settings.stop_at.is_some() {
-                    self.checkpoint_loss = CheckpointLoss::Reported;
-                }
                 return false;
             }
         }

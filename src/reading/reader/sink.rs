@@ -201,6 +201,10 @@ impl ShardReader {
             // The lease row keeps its marks, so every later start also fails here.
             return pending().await;
         }
+        if opening.is_row_foreign() && !lineage.has_had_sink(&id) {
+            self.context.fail(unadopted_checkpoint_error(&id));
+            return pending().await;
+        }
         if !ancestors.unfinished.is_empty() {
             let unfinished: Vec<_> = ancestors.unfinished.iter().map(|(shard, _)| shard.as_str()).collect();
             tracing::info!(?unfinished, "the sink lacks the end of an ancestor of the shard, which is opened first");
@@ -343,6 +347,16 @@ fn lost_rows_error(shard: &ShardId) -> KinesisError {
     KinesisError::invalid("sink", problem)
 }
 
+/// Builds the error for a new sink that would get records of `shard` which the consumer has processed without a sink.
+fn unadopted_checkpoint_error(shard: &ShardId) -> KinesisError {
+    let problem = format!(
+        "it has no position for shard {shard}, which the consumer has already read without it, so rows could be \
+         written twice. To continue at the checkpoints, set `adopt_checkpoints()`. To fill the sink from the start, use \
+         a new consumer name"
+    );
+    KinesisError::invalid("sink", problem)
+}
+
 /// Logs that a sink claim failed because the sink already has the epoch `held`, which is not below the lease's `epoch`.
 /// For a new lease row (epoch 1), this is expected after an earlier run of the program, and is not a warning.
 fn log_overtaken(epoch: u64, held: u64) {
@@ -381,8 +395,8 @@ fn warn_of_repeats(opening: &OpeningDecision<'_>, other_rows: &OtherSinkRows) {
     match (reason, sources.checkpoint) {
         _ if opening.starts_before_checkpoint() => tracing::warn!(
             checkpoint, place = %start, positions_of,
-            "the sink has no position, although the consumer has a checkpoint: the shard begins anew. To continue at the \
-             checkpoint, set `adopt_checkpoints` before the sink writes, or `reset` the shard to it"
+            "the sink has no position, although the consumer has a checkpoint: the shard begins anew, as is right \
+             for a sink that was wiped. If the sink still has its rows, `reset` the shard to the checkpoint"
         ),
         (StartReason::Reposition, Some(row @ Checkpoint::After(_))) if row != start => tracing::warn!(
             checkpoint, place = %start,

@@ -138,20 +138,9 @@ impl SubscriptionContext {
                 stream = %self.stream, consumer = %self.consumer, left,
                 "the subscription was dropped before its records were settled: the drop has closed it, and the next \
                  start delivers them. Keep it until the pipeline has ended: return it from the task that forwards it, \
-                 or lend it to `take` with `by_ref()`. If you lend it, call `ack` instead of setting `ack_on_drop()`, \
-                 under which a cancellation would acknowledge unfinished records (logged once)"
+                 or lend it to `take` with `by_ref()` (logged once)"
             );
         }
-    }
-
-    /// Warns, once per subscription, that a dropped delivery was not acknowledged despite `ack_on_drop`, because its
-    /// subscription was dropped first (A2).
-    pub(crate) fn warn_of_abandoned_delivery(&self) {
-        log_once!(
-            self.closed_early => warn,
-            "a delivery was dropped after its subscription: it may not have been handled, so the next start \
-             delivers it again. If it was handled, call `ack` instead of dropping it (logged once)"
-        );
     }
 
     /// Warns, once per subscription, that the program polls the subscription after `handle` has closed it (B9).
@@ -278,9 +267,8 @@ impl SubscriptionContext {
             tracing::warn!(
                 %stream, %consumer, %shard,
                 "a delivery was dropped without being settled and {consequence}: that is expected after an error. \
-                 If the record is done, call `commit` or `ack` on it, and filter with `filter_acking`. \
-                 `ack_on_drop` also ends this warning, but loses the records of a write that ends in `?` or is \
-                 cancelled (logged once)"
+                 If the record is done, call `commit` or `ack` on it, and filter with `filter_acking`, or set \
+                 `ack_on_drop` (logged once)"
             );
         }
     }

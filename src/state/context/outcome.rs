@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use super::SubscriptionContext;
 use crate::{
     error::KinesisError,
-    state::{job::JobEnd, lifecycle::CloseCause, shard::RecordTotals},
+    state::{job::JobEnd, shard::RecordTotals},
     types::close_report::{CloseReport, Shortfall},
     util::mutex::lock,
 };
@@ -14,13 +14,15 @@ impl SubscriptionContext {
     /// Returns whether the end of this subscription has an outcome that the program must learn.
     pub(crate) fn is_job(&self) -> bool {
         // `take` does not make a job of a service that is stopped before it has reached that count.
-        let is_stopped = matches!(self.lifecycle.cause(), Some(CloseCause::Request | CloseCause::Signal));
-        self.settings.must_reach_stop || self.job.is_counted.load(Relaxed) && !is_stopped
+        self.settings.must_reach_stop || self.job.is_counted.load(Relaxed) && !self.lifecycle.is_stopped()
     }
 
     /// Completes and logs `report`, ends the stream, and marks the subscription as over.
     pub(crate) fn finish(&self, mut report: CloseReport, totals: RecordTotals) {
-        (report.acknowledged, report.set_aside) = (totals.acknowledged, totals.set_aside);
+        report.acknowledged = totals.acknowledged.saturating_sub(report.unconfirmed_drops);
+        self.pipeline.due_drops.abandon();
+        report.unconfirmed_drops += self.pipeline.due_drops.abandoned_count();
+        report.set_aside = totals.set_aside;
         report.held_by_others.clone_from(&lock(&self.job.progress).held_by_others);
         report.reached_stop = self.lifecycle.has_reached_stop() && report.held_by_others.is_empty();
         report.shortfall = if self.settings.must_reach_stop {
@@ -35,7 +37,24 @@ impl SubscriptionContext {
         } else {
             (!report.unfinished.is_empty()).then_some(Shortfall::FailedRecord)
         };
+        let needs_ack = match report.shortfall {
+            // The records that are still open can only be dropped later.
+            Some(Shortfall::Unsettled) => report.unconfirmed_drops > 0 || !report.open.is_empty(),
+            Some(Shortfall::FailedRecord) => report.unconfirmed_drops > 0,
+            _ => false,
+        };
+        if needs_ack && self.settings.acks_on_drop() {
+            report.shortfall = Some(Shortfall::LateDrops);
+        }
         tracing::info!(%report, "the subscription is closed");
+        if report.unconfirmed_drops > 0 {
+            tracing::warn!(
+                stream = %self.stream, consumer = %self.consumer, records = report.unconfirmed_drops,
+                "the last dropped records are not acknowledged: the subscription was not polled a second later, so the \
+                 next start delivers them again. That is expected after an error or a cancellation. If the program \
+                 ends with `take` or `break`, call `ack` instead of dropping them"
+            );
+        }
         if !report.unfinished.is_empty() && self.settings.must_reach_stop {
             tracing::warn!(%report, "the bounded read is incomplete: run it again to deliver the rest");
         }

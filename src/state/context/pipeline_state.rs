@@ -11,8 +11,9 @@ use tokio_util::task::TaskTracker;
 use crate::{
     config::timing::{MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
     state::{
-        lifecycle::{abandoned_deliveries::AbandonedDeliveries, input_end::InputEnd},
+        lifecycle::input_end::InputEnd,
         progress::{stage::ResequenceStage, tracker::AckedRecord},
+        queues::due_drops::DueDrops,
         waiting_shards::WaitingShards,
     },
     types::id::ShardId,
@@ -34,7 +35,7 @@ pub(crate) struct PipelineState {
     pub(crate) ends_in_handle: AtomicBool,
     /// Whether the pipeline ends in `process_chunks`.
     pub(crate) ends_in_process_chunks: AtomicBool,
-    pub(crate) abandoned_deliveries: AbandonedDeliveries,
+    pub(crate) due_drops: DueDrops,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a `split_each`.

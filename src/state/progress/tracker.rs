@@ -13,7 +13,7 @@
 //! that stage. A resequencer passes on only the records before its gap (A12).
 //!
 //! **The watermark also stays before a record that was skipped because of an inherited ack,** until a sequence digest
-//! confirms the record's identity (A17).
+//! confirms the record's identity (A17), **and before a dropped record,** until a later poll confirms the drop (A2).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,7 +27,9 @@ use crate::{
             checkpoint_hold::RecordHolds,
             entry::{RecordState, TrackedRecord},
             newest_ack::NewestAck,
+            unconfirmed_drops::UnconfirmedDrops,
             undelivered::UndeliveredPages,
+            watermark::WatermarkCap,
         },
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
@@ -38,13 +40,16 @@ mod entry;
 mod newest_ack;
 mod position_limit;
 mod record_id;
+mod unconfirmed_drops;
 mod undelivered;
+mod watermark;
 
 pub(crate) use crate::state::progress::tracker::{
     checkpoint_hold::CheckpointHold,
     newest_ack::{AckFrontier, AckedRecord},
     position_limit::{BlockingRecord, PositionLimit, RecordPosition},
     record_id::RecordId,
+    watermark::Watermark,
 };
 
 /// The maximum number of records from the oldest open record to the newest record, including settled records. If
@@ -59,22 +64,6 @@ const MERGE_SLACK: usize = 64;
 /// record of a range can provide a sequence digest for the `acks/1` mark (A17).
 const MAX_RANGE_RECORDS: u64 = 1_024;
 
-/// The end of the settled prefix. Every record below `end_offset` is settled, and `number` identifies the last of these
-/// records.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Watermark {
-    pub(crate) end_offset: u64,
-    pub(crate) number: ExtendedSequenceNumber,
-}
-
-/// The first record that was skipped because of an inherited ack, and whose identity is not confirmed yet.
-#[derive(Debug)]
-struct UnconfirmedSkip {
-    offset: u64,
-    /// The highest watermark that does not cover this record.
-    max_watermark: Option<Watermark>,
-}
-
 /// The settlement state of the records that one shard has delivered in its current generation.
 #[derive(Debug)]
 pub(crate) struct Tracker {
@@ -88,7 +77,9 @@ pub(crate) struct Tracker {
     /// The number of records that are marked as settled in `entries`, but wait for the outcome of their `AckSet`.
     records_in_sets: usize,
     watermark: Option<Watermark>,
-    unconfirmed: Option<UnconfirmedSkip>,
+    /// Lies before the first record that was skipped because of an inherited ack, until its identity is confirmed.
+    unconfirmed: Option<WatermarkCap>,
+    drops: UnconfirmedDrops,
     /// The offset after the last record that was skipped because of an inherited ack. The span that [`MAX_SPAN`] limits
     /// starts here at the earliest. Otherwise a chunk of inherited unsettled records might never fill.
     skipped_until: u64,
@@ -193,15 +184,35 @@ impl Tracker {
     }
 
     /// Returns the end of the settled prefix, up to which a checkpoint may be stored. It stops before any unconfirmed
-    /// skipped record.
+    /// skip or drop.
     ///
     /// Returns `None` until the watermark covers the generation's first record.
     pub(crate) fn watermark(&self) -> Option<&Watermark> {
-        let watermark = self.watermark.as_ref()?;
-        match &self.unconfirmed {
-            Some(first) if watermark.end_offset > first.offset => first.max_watermark.as_ref(),
-            _ => Some(watermark),
-        }
+        let mut caps = self.unconfirmed.iter().chain(self.drops.cap());
+        caps.try_fold(self.watermark.as_ref()?, |watermark, cap| cap.apply(watermark))
+    }
+
+    /// Returns whether the record is of the current generation, and is settled along with all earlier records, be they
+    /// confirmed or not.
+    pub(crate) fn is_settled_through(&self, record_id: RecordId) -> bool {
+        record_id.generation == self.generation
+            && self.watermark.as_ref().is_some_and(|watermark| record_id.offset < watermark.end_offset)
+    }
+
+    /// Keeps the watermark before an open record that is about to be settled because it was dropped. Returns a time at
+    /// which [`confirm_drops`](Self::confirm_drops) is due, unless an earlier call has returned it.
+    pub(crate) fn mark_dropped(&mut self, record_id: RecordId, now: Instant) -> Option<Instant> {
+        let index = self.find_index(record_id)?;
+        self.drops.add(record_id.offset, || cap_before(index, &self.entries, self.watermark.as_ref()), now)
+    }
+
+    /// Lets the watermark pass the records that were dropped long enough before a poll at `now`.
+    pub(crate) fn confirm_drops(&mut self, now: Instant) {
+        self.drops.confirm(now);
+    }
+
+    pub(crate) fn drops(&self) -> &UnconfirmedDrops {
+        &self.drops
     }
 
     /// Returns whether the record is of the current generation and the watermark has passed it. A probe has nothing
@@ -223,6 +234,7 @@ impl Tracker {
             records_in_sets: 0,
             watermark: None,
             unconfirmed: None,
+            drops: UnconfirmedDrops::default(),
             skipped_until: 0,
             open_count: 0,
             nacked_count: 0,
@@ -281,17 +293,7 @@ impl Tracker {
     pub(crate) fn skip_acked(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
         // If the shard has lost records, the mark refers to a different record, and a checkpoint past this record would
         // lose it. So cap the watermark just before the first unconfirmed record.
-        if self.unconfirmed.is_none() {
-            // The previous record is the last entry, unless the watermark has already passed it.
-            let last = self
-                .entries
-                .back()
-                .map(|entry| Watermark { end_offset: self.next_offset, number: entry.number.clone() });
-            self.unconfirmed = Some(UnconfirmedSkip {
-                offset: self.next_offset,
-                max_watermark: last.or_else(|| self.watermark.clone()),
-            });
-        }
+        self.unconfirmed.get_or_insert_with(|| cap_before(self.entries.len(), &self.entries, self.watermark.as_ref()));
         let record_id = self.deliver(number, arrived_at, now);
         self.mark_acked(record_id, None);
         self.settle(record_id);
@@ -316,11 +318,12 @@ impl Tracker {
     }
 
     /// Returns the number of settled records before the first record of any open `AckSet`, or in the whole generation
-    /// if no set is open. A change in this count shows that the `acks/1` mark in the lease row is out of date.
+    /// if no set is open, less the unconfirmed drops. A change in this count shows that the `acks/1` mark in the lease
+    /// row is out of date.
     pub(crate) fn settled_before_sets(&self) -> u64 {
         let open =
             if self.has_sets() { self.ack_runs().filter(|run| !run.is_settled).count() } else { self.open_count };
-        self.end_before_sets() - open as u64
+        (self.end_before_sets() - open as u64).saturating_sub(self.drops.records())
     }
 
     /// Returns the records before the first checkpoint hold of an `AckSet`, as runs of settled and unsettled records
@@ -333,7 +336,7 @@ impl Tracker {
         let entries = self.entries.iter().take_while(|entry| !entry.has_hold);
         let later = entries.map(|entry| (entry.last_offset + 1, entry.is_settled(), &entry.number));
         front.chain(later).map(|(end, is_settled, number)| {
-            let is_confirmed = self.unconfirmed.as_ref().is_none_or(|first| end <= first.offset);
+            let is_confirmed = self.unconfirmed.as_ref().is_none_or(|first| end <= first.offset());
             AckRun {
                 end,
                 is_settled,
@@ -830,6 +833,13 @@ impl Tracker {
         let index = self.entries.partition_point(|entry| entry.last_offset < record_id.offset);
         (index < self.entries.len()).then_some(index)
     }
+}
+
+/// Returns the cap for the record at `index` of `entries`, which follow `watermark`.
+fn cap_before(index: usize, entries: &VecDeque<TrackedRecord>, watermark: Option<&Watermark>) -> WatermarkCap {
+    let previous = index.checked_sub(1).map(|index| &entries[index]);
+    let previous = previous.map(|entry| Watermark { end_offset: entry.last_offset + 1, number: entry.number.clone() });
+    WatermarkCap(previous.or_else(|| watermark.cloned()))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use crate::{
-    config::{redelivery::NackReason, settings::OnDrop},
+    config::redelivery::NackReason,
     state::{
         progress::{
             stage::SinkId,
@@ -48,11 +48,13 @@ impl Shard {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);
             inner.counts.has_success = true;
-            let has_moved = inner.tracker.release_hold(hold, records) && inner.tracker.covers(hold.record_id);
+            let has_moved =
+                inner.tracker.release_hold(hold, records) && inner.tracker.is_settled_through(hold.record_id);
             // A set that is always settled before the other parts of its records never advances the checkpoint itself.
             // So any progress of the watermark in this generation also counts as a recovery.
             let generation = hold.record_id.generation();
-            let has_recovered = inner.set_retries.has_failed() && inner.tracker.covers(RecordId::first_in(generation));
+            let has_recovered =
+                inner.set_retries.has_failed() && inner.tracker.is_settled_through(RecordId::first_in(generation));
             // Another sink's set may end before the record at which the failures started. The shard has not recovered
             // while that record is still the oldest unsettled record.
             let oldest = inner.tracker.oldest_unsettled().map(|(number, _)| number);
@@ -99,11 +101,6 @@ impl Shard {
         });
         if is_first != Some(true) {
             return false;
-        }
-        // Under `ack_on_drop`, a program that abandons a chunk also acks its unwritten records. The lease is released
-        // before that can be detected, so store no acks (A17).
-        if context.settings.on_drop == OnDrop::Ack {
-            self.withdraw_acks();
         }
         // The generation is already revoked, so no record is delivered between the locked section above and `leave`.
         self.leave(LeaveReason::ReleaseNow { generation });

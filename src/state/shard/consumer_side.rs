@@ -12,6 +12,7 @@ use crate::{
     error::KinesisError,
     state::{
         progress::{settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
+        queues::due_drops::DueDrop,
         shard::{
             inner::{Shard, ShardInner},
             store_op::StoredProgress,
@@ -138,6 +139,19 @@ impl Shard {
     /// Acknowledges records. The renewer stores the progress with its next checkpoint.
     pub(crate) fn ack(&self, record_ids: &[RecordId]) {
         self.settle_as(record_ids, true, |inner, settled| self.record_acks(inner, record_ids, settled.count));
+    }
+
+    /// Keeps the checkpoint before a record that was dropped under `ack_on_drop()`, until a later poll confirms the
+    /// drop (A2). Call this before the record is settled.
+    pub(crate) fn mark_dropped(&self, record_id: RecordId) {
+        if let Some(at) = self.with_lock(|inner| inner.tracker.mark_dropped(record_id, Instant::now())) {
+            self.context.confirm_drop_at(at, DueDrop::Settled(self.id.clone()));
+        }
+    }
+
+    /// Lets the checkpoint pass the records that were dropped long enough before a poll at `now`.
+    pub(crate) fn confirm_drops(&self, now: Instant) {
+        self.with_lock_and_wake(|inner| inner.tracker.confirm_drops(now));
     }
 
     /// Adds `count` acks to the statistics, and marks the records as accepted by the sink. The tracker's copy serves

@@ -54,16 +54,6 @@ impl Shard {
         is_settled.then_some(DeliveryDecision::AlreadyAcked)
     }
 
-    /// Schedules the removal of the remembered acks from the lease row, so that the next owner repeats all records
-    /// after the checkpoint.
-    pub(crate) fn withdraw_acks(&self) {
-        self.with_lock(|inner| {
-            if let Some(term) = &mut inner.term {
-                term.withdraw_acks();
-            }
-        });
-    }
-
     /// Discards the `acks/1` mark inherited from the previous owner if it lists more records than were read, because it
     /// then does not match the shard. Call this when no more records will be read.
     pub(crate) fn discard_unmatched_acks(&self, generation: u64) {

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use crate::{
     config::settings::Settings,
     error::service::{StoreError, StoreErrorKind},
-    lease::{Held, Lease, QuietMark, marks, newest_ack},
+    lease::{Held, Lease, QuietMark, StreamOrigin, marks, newest_ack},
     position::{
         Checkpoint,
         marks::{Marks, RepositionMark},
@@ -104,6 +104,8 @@ pub(crate) struct LeaseTerm {
     inherited_stop: Option<(Checkpoint, i64)>,
     /// The creation time of the stream.
     stream_created: Option<i64>,
+    /// Stored with every checkpoint, except beside remembered acks.
+    pub(super) origin: Option<StreamOrigin>,
     /// The time of the consumer's first start. Set only while that time has yet to be stored in another shard's row
     /// (R5).
     pub(super) first_start: Option<i64>,
@@ -148,6 +150,7 @@ impl LeaseTerm {
             inherited_ack: row.checkpoint.clone().zip(newest_ack(row)),
             inherited_stop: row.checkpoint.clone().zip(marks.stopped_at),
             stream_created: row.stream_created,
+            origin: None,
             first_start: None,
             had_marks: ack_mark::has_ack_mark(row)
                 || Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
@@ -175,15 +178,6 @@ impl LeaseTerm {
         self.checkpointer.set_start(checkpoint.clone(), 0);
         self.checkpointer.mark_dirty();
         true
-    }
-
-    /// Stops listing settled records in the lease row's `acks/1` mark, and marks the row dirty so that the next write
-    /// removes the stored acks. The next owner then repeats all records after the checkpoint.
-    pub(super) fn withdraw_acks(&mut self) {
-        if let Some(acks) = &mut self.acks {
-            acks.is_withdrawn = true;
-            self.checkpointer.mark_dirty();
-        }
     }
 
     /// Drops the acks inherited from the previous owner, so that no further record is skipped, and marks the row dirty
@@ -544,7 +538,7 @@ impl LeaseTerm {
             return None;
         }
         let save_at = self.next_save_at(tracker, settings, Duration::ZERO);
-        let due = || [self.leave_at, save_at, Some(self.renew_at)];
+        let due = || [self.leave_at, self.leave_at.and(tracker.drops().awaited_until()), save_at, Some(self.renew_at)];
         let is_ahead = |at: &Instant| now < *at;
         let retry = self.retry.as_ref().map(|retry| retry.at).filter(is_ahead);
         retry.or_else(|| due().into_iter().flatten().filter(is_ahead).min())
@@ -611,7 +605,8 @@ impl LeaseTerm {
         // A store can replace a mark but cannot remove it. So every later write sends a mark, even if it is empty.
         // Otherwise the checkpoint would stay tentative after the sink has responded.
         self.had_marks |= marks.is_tentative;
-        let replaces_marks = self.had_marks && !keeps_acks || marks != Marks::default();
+        let stores_origin = self.origin.is_some() && matches!(store_op, StoreOp::Save(..));
+        let replaces_marks = self.had_marks && !keeps_acks || stores_origin || marks != Marks::default();
         // An earlier stop stays true while the checkpoint stands, and spares the next run a false loss (H7).
         let inherited_stop = self.inherited_stop.as_ref().filter(|(at, _)| row.is_some_and(|(row, _)| row == at));
         marks.stopped_at = marks.stopped_at.max(inherited_stop.map(|(_, time)| *time));
@@ -624,9 +619,13 @@ impl LeaseTerm {
         if quiet_until.is_some() {
             self.checkpointer.mark_quiet_sent();
         }
+        let mark = match (acked.or(mark), &self.origin) {
+            (Some(mark), Some(origin)) => Some(origin.add_to(mark)),
+            (mark, _) => mark,
+        };
         // The row has a single text for marks, so the acks replace all other marks. A sink's marks are never lost this
         // way, because no acks are remembered with a sink that stores positions.
-        self.prepare_ack_mark(store_op, tracker, now, settings).or(acked).or(mark)
+        self.prepare_ack_mark(store_op, tracker, now, settings).or(mark)
     }
 
     /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
@@ -773,14 +772,17 @@ impl LeaseTerm {
         tracker.delivered_count() + u64::try_from(self.undelivered).unwrap_or(u64::MAX)
     }
 
-    /// Returns whether the shard was read to its end, and all its records are delivered and settled.
+    /// Returns whether the shard was read to its end, and all its records are delivered, settled and confirmed.
     fn is_drained(&self, tracker: &Tracker) -> bool {
-        self.reading == ReadingPhase::AtEnd && self.undelivered == 0 && tracker.unsettled_count() == 0
+        let is_settled = self.undelivered == 0 && tracker.unsettled_count() == 0;
+        self.reading == ReadingPhase::AtEnd && is_settled && tracker.drops().is_empty()
     }
 
-    /// Returns whether the term is leaving and its drain is over: no delivery is in flight, or the deadline has passed.
+    /// Returns whether the term is leaving and its drain is over: no delivery is in flight and no drop is awaited, or
+    /// the deadline has passed.
     fn is_due_to_leave(&self, tracker: &Tracker, now: Instant) -> bool {
-        self.leave_at.is_some_and(|at| tracker.in_flight_count() == 0 || now >= at)
+        let awaits_drops = || tracker.drops().awaited_until().is_some_and(|until| now < until);
+        self.leave_at.is_some_and(|at| tracker.in_flight_count() == 0 && !awaits_drops() || now >= at)
     }
 }
 

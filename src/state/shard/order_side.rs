@@ -163,6 +163,16 @@ impl Shard {
         });
     }
 
+    /// Returns whether a record at `stage` has yet to reach a sink that stores positions.
+    pub(crate) fn is_before_sink(&self, record_id: RecordId, stage: ResequenceStage) -> bool {
+        let newest_in_sink =
+            |inner: &mut ShardInner| inner.position_usage.last_position.max(inner.position_usage.last_exact_position);
+        self.context.settings.resumes_from_sink()
+            && stage < self.context.last_stage()
+            && !record_id.is_probe()
+            && self.with_lock(newest_in_sink) < Some(record_id)
+    }
+
     pub(crate) fn last_exact_position(&self) -> Option<RecordId> {
         self.with_lock(|inner| inner.position_usage.last_exact_position)
     }

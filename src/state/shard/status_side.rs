@@ -92,10 +92,12 @@ impl Shard {
     }
 
     /// Adds the shard's in-flight and nacked deliveries to the close report. Also lists the shard as unfinished if it
-    /// had to reach its stop and did not, or if a step after `take` leaves a failed record in it.
+    /// had to reach its stop and did not, or if a step after `take` leaves a failed or a dropped record in it.
     pub(crate) fn report_unsettled(&self, report: &mut CloseReport) {
         let has_hung = self.context.job.has_cancelled_calls.load(Ordering::Relaxed) && self.has_unsettled();
-        let leaves_failed_record = self.context.is_job() && (has_hung || self.has_failed_record());
+        let (is_job, has_abandoned_drops) =
+            (self.context.is_job(), self.context.pipeline.due_drops.abandoned_count() > 0);
+        let leaves_failed_record = is_job && (has_hung || self.has_failed_record());
         self.with_lock(|inner| {
             let tracker = &inner.tracker;
             let unsettled = |is_nacked, deliveries| {
@@ -105,9 +107,12 @@ impl Shard {
             report.open.extend(unsettled(false, tracker.in_flight_count()));
             report.given_back.extend(unsettled(true, tracker.unsettled_count() - tracker.in_flight_count()));
             let left = tracker.unsettled_count() + inner.term.as_ref().map_or(0, |term| term.discarded);
-            report.left += left as u64;
+            let drops = tracker.drops().records();
+            report.left += left as u64 + drops;
+            let leaves_drop = drops > 0 || has_abandoned_drops && left > 0;
+            report.unconfirmed_drops += drops;
             let is_done = tracker.is_drained() && left == 0 && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
-            if self.context.settings.must_reach_stop && !is_done || leaves_failed_record {
+            if self.context.settings.must_reach_stop && !is_done || leaves_failed_record || is_job && leaves_drop {
                 report.unfinished.push(self.id.clone());
             }
         });

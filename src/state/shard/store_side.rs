@@ -76,6 +76,7 @@ impl Shard {
                 "the reading of aggregates or the checkpoint has changed, or the mark is malformed",
             );
         }
+        term.origin = context.stream_origin();
         term.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.with_lock(|inner| {
             let (window, totals) = (context.settings.weight_window(), (inner.counts.records, inner.counts.bytes));

@@ -16,7 +16,7 @@ async fn one_of_two_instances_with_the_same_owner_id_stops_with_an_error_that_sa
     let kinesis = kinesis(1).await;
     let store = MemoryLeaseStore::new();
     let twin = async || {
-        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials();
+        let broker = KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).test_credentials();
         let broker = broker.lease_store(store.clone()).owner_id("twin").connect().await.unwrap();
         broker.subscribe(quick()).await.unwrap()
     };

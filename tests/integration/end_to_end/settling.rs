@@ -84,6 +84,8 @@ async fn dropping_acknowledges_if_the_descriptor_says_so() {
     let last = taken.pop().unwrap();
     drop(taken);
     eventually("the checkpoint covers the dropped records", async || {
+        // A drop counts only at a later poll.
+        assert!(futures::poll!(futures::StreamExt::next(&mut subscription)).is_pending());
         rows(&store, stream).await[shard].checkpoint == covered
     })
     .await;

@@ -54,7 +54,11 @@ impl Site {
         let leases = DynamoDbLeaseStore::new(name.as_str()).unwrap().endpoint(dynamodb.endpoint()).test_credentials();
         let leases = leases.create_if_missing();
         let leases = if is_multi { leases.kcl_streams([identifier(&name)]).unwrap() } else { leases.bare_shard_ids() };
-        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(leases);
+        let broker = KinesisBroker::new()
+            .consumer("default")
+            .endpoint(kinesis.endpoint())
+            .test_credentials()
+            .lease_store(leases);
         let broker = broker.connect().await.unwrap();
         let progress = Progress::default();
         Self { name, kinesis, dynamodb, progress, broker, records: 0, is_multi }

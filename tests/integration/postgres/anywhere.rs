@@ -154,7 +154,8 @@ async fn a_consumer_survives_a_crash_of_the_server() {
     let exclusive = Exclusive::start().await;
     let (Site { store, .. }, kinesis) = (Site::at(&exclusive.url()).await, Emulator::start());
     kinesis.create_stream("stream", 1).await;
-    let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
+    let broker =
+        KinesisBroker::new().consumer("default").endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.lease_store(store.clone()).connect().await.unwrap();
     let stream = KinesisStream::reliable("stream");
     // Longer than the outage, also on a busy machine: then no record comes twice.

@@ -144,7 +144,8 @@ pub(crate) async fn start(shards: Shards, store: impl LeaseStore) -> (Server, Co
         (StatusCode::OK, [("date", NOW)], answer(shards, op, &request).to_string())
     };
     let server = Server::start("fixed-stream", Router::new().route("/", post(handler))).unwrap();
-    let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
+    let broker =
+        KinesisBroker::new().consumer("default").endpoint(server.endpoint()).region("us-east-1").test_credentials();
     (server, broker.wire_format(WireFormat::Json).lease_store(store).connect().await.unwrap())
 }
 

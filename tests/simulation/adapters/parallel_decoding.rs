@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Delivery, DeliveryStreamExt, KinesisPosition,
-    simulation::model::harness::{Harness, block_until, horizon, millis, name, seconds},
+    simulation::model::harness::{Harness, block_until, horizon, millis, name, seconds, within},
 };
 
 /// A decoder that counts its calls, and makes ten items of each record.
@@ -113,6 +113,8 @@ async fn records_that_are_decoded_ahead_pass_no_seek_and_a_drop_acknowledges_non
     seeker.seek(KinesisPosition::horizon()).await.unwrap();
     assert_eq!(name(&decoded.next().await.unwrap().unwrap()), "a0");
     drop(decoded);
+    // Later polls confirm the one drop of the program.
+    within(&mut records, seconds(2)).await.into_iter().for_each(Delivery::nack);
     records.close().await;
     assert_eq!(harness.checkpoint("a").await, "after a0");
 }

@@ -10,6 +10,7 @@ use tokio::time::{Duration, Instant, sleep, sleep_until, timeout};
 use crate::{
     DynamoDbLeaseStore, KinesisBroker, LeaseStore, Subscription,
     aws::canned::Canned,
+    error::chain::ErrorChain,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, seconds},
         script::{Fault, Rule},
@@ -32,7 +33,7 @@ fn config(client: &Canned) -> sdk_config::Builder {
 fn broker() -> KinesisBroker {
     let summary = r#"{"StreamDescriptionSummary":{"StreamStatus":"ACTIVE","StreamCreationTimestamp":1000}}"#;
     let shards = r#"{"Shards":[{"ShardId":"shardId-000000000000"}]}"#;
-    KinesisBroker::from_config(config(&Canned::new([(200, summary), (200, shards)])).build())
+    KinesisBroker::from_config(config(&Canned::new([(200, summary), (200, shards)])).build()).consumer("test")
 }
 
 fn store(table: &Canned) -> DynamoDbLeaseStore {
@@ -55,24 +56,25 @@ fn assert_one_line(logs: &CapturedLogs, message: &str, parts: &[&str]) {
 
 // L3
 #[tokio::test(start_paused = true)]
-async fn an_emulated_stream_with_a_table_on_aws_is_warned_of_before_the_first_write() {
+async fn an_emulated_stream_with_a_table_on_aws_is_refused_before_any_request() {
     let table = Canned::new([]);
     let of_client = DynamoDbLeaseStore::from_client("leases", Client::new(&config(&table).build())).unwrap();
     let stores: [Arc<dyn LeaseStore>; 2] = [Arc::new(store(&table).create_if_missing()), Arc::new(of_client)];
     for store in stores {
         for stream in ["quakes", ARN] {
-            let logs = CapturedLogs::new();
-            let broker = broker().endpoint(EMULATOR).test_credentials().lease_store(Arc::clone(&store));
-            run_for(seconds(20), broker, stream).await;
-            assert_one_line(&logs, MISMATCH, &["WARN", EMULATOR, AWS_TABLE, "`endpoint`"]);
+            let broker = broker().endpoint(EMULATOR).test_credentials().region("eu-west-3");
+            let broker = broker.lease_store(Arc::clone(&store)).connect().await.unwrap();
+            let error = timeout(seconds(1), Box::pin(broker.subscribe(stream))).await.unwrap().unwrap_err();
+            let error = ErrorChain(&error).to_string();
+            assert!([MISMATCH, EMULATOR, AWS_TABLE, "`endpoint`"].iter().all(|part| error.contains(part)), "{error}");
         }
     }
-    assert!(table.requests().iter().all(|request| request.starts_with("Scan")));
+    assert!(table.requests().is_empty());
 }
 
 // L3
 #[tokio::test(start_paused = true)]
-async fn endpoints_that_belong_together_or_are_both_named_cause_no_warning() {
+async fn endpoints_that_belong_together_or_are_both_named_are_accepted() {
     let private = "https://vpce-1.kinesis.eu-west-3.vpce.amazonaws.com";
     let table = Canned::new([]);
     let local_client = Client::new(&config(&table).endpoint_url(EMULATOR).build());
@@ -83,11 +85,9 @@ async fn endpoints_that_belong_together_or_are_both_named_cause_no_warning() {
         (broker().endpoint(EMULATOR), store(&table).endpoint(AWS_TABLE)),
         (broker().endpoint(EMULATOR), DynamoDbLeaseStore::from_client("leases", local_client).unwrap()),
     ] {
-        let logs = CapturedLogs::new();
         let scans = table.requests().len();
         run_for(seconds(20), broker.lease_store(store), "quakes").await;
         assert!(table.requests().len() > scans);
-        assert_eq!(logs.with(MISMATCH), [""; 0]);
     }
 }
 

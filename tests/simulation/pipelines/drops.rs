@@ -54,7 +54,7 @@ async fn a_pipeline_that_is_dropped_during_a_close_acknowledges_nothing() {
             timeout(seconds(8), hold(items(subscription)).count()).await.unwrap_err();
             closer.close().await;
             assert_eq!(harness.checkpoint("a").await, "at a0", "step {number}, {records} records, {is_bounded}");
-            assert!(harness.millis() < 9_000);
+            assert!(harness.millis() < 10_500);
         }
     }
 }
@@ -79,12 +79,11 @@ async fn a_pipeline_that_is_dropped_just_after_the_end_of_its_bounded_read_ackno
 
 // A2
 #[tokio::test(start_paused = true)]
-async fn calls_acknowledge_by_drop_after_a_combinator_has_dropped_the_ended_subscription() {
-    let chains: [fn(Items) -> Items; 6] = [
-        |items| in_chunks(look_up(items, 64, |_| seconds(6)).chain(stream::empty()).boxed()),
+async fn slow_calls_acknowledge_by_drop_before_the_subscription_ends() {
+    let chains: [fn(Items) -> Items; 5] = [
         |items| items,
         |items| items.chain(stream::empty()).boxed(),
-        |items| in_chunks(stream::select_all([items]).boxed()),
+        |items| stream::select_all([items]).chunks_timeout(64, seconds(3)).flat_map(stream::iter).boxed(),
         |items| look_up(items, 64, |_| seconds(6)),
         |items| look_up(items.chain(stream::empty()).boxed(), 64, |_| seconds(6)),
     ];
@@ -115,7 +114,7 @@ async fn calls_acknowledge_by_drop_after_a_combinator_has_dropped_the_ended_subs
 
 // A2
 #[tokio::test(start_paused = true)]
-async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_just_what_it_wrote() {
+async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_only_what_it_wrote() {
     for seed in seeds(400) {
         let mut rng = Rng(seed);
         let harness = Harness::new(&["a"]);
@@ -133,9 +132,10 @@ async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_just_what_it_
         };
         _ = timeout(millis(500 + rng.below(19_000)), pipeline.try_for_each(write)).await;
         closer.close().await;
-        let last = (0..1_000).take_while(|index| lock(&written).contains(index)).last();
-        let expected = last.map_or_else(|| "at a0".to_owned(), |last| format!("after a{last}"));
-        assert_eq!(harness.checkpoint("a").await, expected, "seed {seed}");
+        let prefix = (0..1_000).take_while(|index| lock(&written).contains(index)).count();
+        let checkpoint = harness.checkpoint("a").await;
+        let covered = checkpoint.strip_prefix("after a").map_or(0, |last| last.parse::<usize>().unwrap() + 1);
+        assert!(covered <= prefix, "seed {seed}: {checkpoint}, but only {prefix} are written");
     }
 }
 
@@ -161,11 +161,11 @@ async fn drop_merged_pipeline(after: u64) {
         sleep(seconds(after)).await;
     }
     drop(pipeline);
-    sleep(seconds(2)).await;
+    sleep(seconds(3)).await;
     for harness in &harnesses {
         assert_eq!(harness.checkpoint("a").await, "at a0", "after {after} s");
     }
-    assert_eq!(logs.with("a delivery was dropped after its subscription").len(), 2);
+    assert_eq!(logs.with("the last dropped records are not acknowledged").len(), 2);
 }
 
 // A2

@@ -477,14 +477,13 @@ async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
 
 // Z1
 #[tokio::test(start_paused = true)]
-async fn a_start_that_fails_without_the_setting_warns_and_leaves_the_checkpoints_to_adopt() {
+async fn a_start_without_the_setting_is_refused_and_leaves_the_checkpoints_to_adopt() {
     for (kind, target) in Target::all().into_iter().enumerate() {
-        let (harness, logs) = (at_least_once().await, CapturedLogs::new());
-        let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing")))).boxed();
+        let harness = at_least_once().await;
         for _ in 0..2 {
-            target.serve(&harness, horizon(), || (), fail).await.unwrap_err();
+            let error = target.serve(&harness, horizon(), || (), plain).await.unwrap_err().to_string();
+            assert!(error.contains("`adopt_checkpoints()`") && error.contains("consumer name"), "{kind}: {error}");
         }
-        assert_eq!(logs.with("`adopt_checkpoints`").len(), 2, "{kind}");
         harness.kinesis.put("c", 2);
         let of_others = |items: Items| items.filter_acking(|item| !item.payload().starts_with("b10")).boxed();
         target.serve(&harness, horizon().adopt_checkpoints(), || (), of_others).await.unwrap();
@@ -504,16 +503,36 @@ async fn the_setting_warns_if_the_consumer_has_no_checkpoints() {
 
 // Z1
 #[tokio::test(start_paused = true)]
-async fn without_the_setting_a_sink_begins_at_the_initial_position_with_a_warning() {
+async fn without_the_setting_a_sink_gets_no_record_again_unless_the_consumer_is_new() {
     for (kind, target) in Target::all().into_iter().enumerate() {
-        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 10);
         let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
         old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
         sleep(seconds(5)).await;
-        target.serve(&harness, horizon(), || (), plain).await.unwrap();
-        assert_eq!(target.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
-        assert_eq!(logs.with("`adopt_checkpoints`").len(), 1, "{kind}");
+        // The model keeps the claims of only one consumer.
+        let of_new = target.backup();
+        target.serve(&harness, horizon(), || (), plain).await.unwrap_err();
+        assert_eq!(target.tally(&[]).await, EACH_ONCE, "{kind}");
+        of_new.serve(&harness, horizon().consumer("new"), || (), plain).await.unwrap();
+        assert_eq!(of_new.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_wiped_sink_is_filled_again_although_a_parent_had_ended_before_the_adoption() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, wiped) = (Harness::new(&["a"]), target.backup());
+        harness.kinesis.put("a", 3);
+        harness.kinesis.split("a", ["b", "c"]);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        harness.kinesis.put("b", 3);
+        target.serve(&harness, horizon().adopt_checkpoints(), || (), plain).await.unwrap();
+        wiped.serve(&harness, horizon(), || (), plain).await.unwrap();
+        assert_eq!(wiped.tally(&[range("b", 0..3)]).await.lost, 0, "{kind}");
     }
 }
 

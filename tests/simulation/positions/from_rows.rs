@@ -9,7 +9,7 @@ use crate::{
     lease::Held,
     position::KinesisPosition,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, latest, millis, name, next, range, seconds},
+        harness::{CapturedLogs, Harness, error, horizon, latest, millis, name, next, range, seconds},
         kinesis::OnTrimmed,
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -182,8 +182,9 @@ async fn a_new_sink_does_not_use_the_quiet_mark_of_a_consumer_without_one() {
     subscription.close().await;
     assert!(harness.row("a").await.unwrap().quiet_until().is_some());
     let me = harness.instance("me");
-    let _subscription = me.subscribe(horizon().resume_from(async |_, _| Ok::<_, std::io::Error>(None))).await;
-    assert_eq!(me.service.places("a"), ["Horizon"]);
+    let mut subscription = me.subscribe(horizon().resume_from(async |_, _| Ok::<_, std::io::Error>(None))).await;
+    assert!(matches!(error(&mut subscription).await, KinesisError::Invalid { what: "sink", .. }));
+    assert_eq!(me.service.places("a"), [""; 0]);
 }
 
 /// A parent with one record and a child with one, both settled.

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     delivery::{Acker, Delivery},
-    simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, seconds, take, within},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, item, millis, name, next, seconds, take, within},
 };
 
 // A2
@@ -93,6 +93,7 @@ async fn ack_on_drop_acknowledges_nothing_after_the_subscription_is_gone() {
     let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
     let mut records = take(&mut subscription, 2).await;
     drop(records.remove(0));
+    within(&mut subscription, seconds(2)).await;
     drop(subscription);
     drop(records);
     sleep(seconds(2)).await;
@@ -106,10 +107,13 @@ async fn ack_on_drop_acknowledges_while_a_closing_subscription_drains() {
     harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
     let record = next(&mut subscription).await;
-    let closing = tokio::spawn(subscription.close());
-    sleep(seconds(5)).await;
-    drop(record);
-    assert!(closing.await.unwrap().is_clean());
+    let closer = subscription.closer();
+    let handle = async {
+        sleep(seconds(5)).await;
+        drop(record);
+    };
+    let (report, end, ()) = tokio::join!(closer.close(), item(&mut subscription), handle);
+    assert!(report.is_clean() && end.is_none());
     assert_eq!(harness.checkpoint("a").await, "after a0");
 }
 

@@ -110,7 +110,7 @@ async fn acks_are_written_once_in_each_interval_while_they_go_on_and_survive_a_c
         assert!(writes.contains(&written), "{written}");
         assert!(subscription.stats().shards[0].checkpoint.as_ref().unwrap().1 >= seconds(30));
         instance.die(subscription);
-        assert_eq!(mark(&harness).await.is_empty(), repeats > 0);
+        assert_eq!(mark(&harness).await.contains("acks"), repeats == 0);
         assert_eq!(rest(&harness, remembering()).await.len(), 1 + repeats);
     }
 }
@@ -152,7 +152,7 @@ async fn a_replay_from_the_same_checkpoint_gets_every_record() {
         let mut subscription = instance.subscribe(remembering()).await;
         let _gaps = take(&mut subscription, 2).await;
         subscription.seeker().seek(from()).await.unwrap();
-        assert_eq!(mark(&harness).await, "none");
+        assert!(!mark(&harness).await.contains("acks"));
         if dies {
             instance.die(subscription);
             assert_eq!(rest(&harness, remembering()).await, range("a", 2..10));
@@ -189,9 +189,10 @@ async fn an_owner_without_the_setting_ignores_the_acks_and_invalidates_them() {
 // A17
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_stores_positions_neither_reads_nor_writes_acks() {
-    let resumed = || remembering().resume_from(async |_, epoch| anyhow::Ok(SinkClaim::new(epoch, None)));
+    let claim = async |_, epoch| anyhow::Ok(SinkClaim::new(epoch, None));
+    let resumed = || remembering().resume_from(claim).adopt_checkpoints();
     let harness = with_two_gaps().await;
-    leave_gaps(&harness, resumed(), 10, |index| index == 2).await;
+    leave_gaps(&harness, resumed(), 8, |index| index == 2).await;
     assert!(!mark(&harness).await.contains("acks"));
 }
 
@@ -538,7 +539,7 @@ async fn only_the_acks_before_a_rewind_are_remembered() {
 // A17, A2
 #[tokio::test(start_paused = true)]
 async fn acks_by_drop_are_not_remembered_if_the_program_breaks_off() {
-    for (exit, again) in [("drop", 0..5), ("signal", 0..5), ("rewind", 0..5), ("close", 0..1)] {
+    for (exit, again) in [("drop", 0..5), ("signal", 0..5), ("close", 0..5), ("poll", 0..1), ("rewind", 0..5)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 5);
         let mut old = harness.instance("old").subscribe(remembering().ack_on_drop()).await;
@@ -547,6 +548,7 @@ async fn acks_by_drop_are_not_remembered_if_the_program_breaks_off() {
         match exit {
             "close" => _ = old.closer().close().await,
             "signal" => _ = old.closer().close().now_or_never(),
+            "poll" => take(&mut old, 1).await.remove(0).nack(),
             "rewind" => {
                 AckSet::from_iter(take(&mut old, 1).await).nack();
                 sleep(millis(10)).await;

@@ -77,7 +77,7 @@ impl RememberedAcks {
 
     /// Returns the runs of settled and unsettled records to encode in the `acks/1` mark: the tracker's runs, followed
     /// by the previous owner's runs that lie beyond them. The list ends before the first record that was given up
-    /// without a dead letter being written.
+    /// without a dead letter being written, and before the first unconfirmed drop.
     fn runs<'a>(&self, tracker: &'a Tracker) -> Vec<AckRun<'a>> {
         if let Some(frozen) = &self.frozen {
             return frozen.clone();
@@ -90,7 +90,8 @@ impl RememberedAcks {
         // Later records with the same key can proceed once a record is given up. If that record is delivered again, the
         // later records must be repeated after it, so they are not listed.
         let given_up = tracker.given_up().next().map(RecordId::offset);
-        runs.retain(|run| given_up.is_none_or(|offset| run.end <= offset));
+        let end = given_up.into_iter().chain(tracker.drops().first_offset()).min();
+        runs.retain(|run| end.is_none_or(|offset| run.end <= offset));
         runs
     }
 

@@ -68,7 +68,7 @@ pub(super) async fn publish_and_read(site: Site) -> anyhow::Result<String> {
 
 async fn connected(Target { region, servers, .. }: &Target, table: &str) -> anyhow::Result<ConnectedKinesisBroker> {
     let (mut broker, mut leases) =
-        (KinesisBroker::new().region(region), DynamoDbLeaseStore::new(table)?.region(region));
+        (KinesisBroker::new().consumer("default").region(region), DynamoDbLeaseStore::new(table)?.region(region));
     if let Some(url) = &servers.kinesis_url {
         broker = broker.endpoint(url);
     }

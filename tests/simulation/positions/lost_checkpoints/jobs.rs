@@ -5,7 +5,7 @@ use tokio::time::{Duration, sleep};
 
 use super::expiry::{Expiring, modes};
 use crate::{
-    DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
+    DeliveryStreamExt, ErrorClass, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::{
         model::{
             harness::{CapturedLogs, horizon, latest, name, next, reliable, seconds},
@@ -152,21 +152,22 @@ async fn a_late_job_fails_also_if_its_shard_was_empty_before() {
 
 // H7, Z1
 #[tokio::test(start_paused = true)]
-async fn a_job_with_leases_in_memory_raises_an_alarm_only_if_it_is_owed_frequent_records() {
-    // The records between two runs, the minutes between two records, whether the stop is fixed, and the alarms.
-    for (records, minutes, is_backfill, alarms) in [(24, 60, false, 0), (1_800, 1, true, 0), (1_442, 1, false, 1)] {
+async fn a_job_with_leases_in_memory_fails_if_the_last_record_of_its_sink_has_expired() {
+    // The records between two runs, the minutes between two records, whether the stop is fixed, and the result.
+    for (records, minutes, is_backfill, fails) in
+        [(20, 60, false, false), (1_800, 1, true, false), (48, 60, false, true), (2_880, 1, false, true)]
+    {
         let mut shard = Expiring::new(24);
         let table = Transactions::default();
         shard.pass(5, 1);
         let now = KinesisPosition::timestamp(shard.harness.kinesis.millis());
         let stream = table.resumes(if is_backfill { reliable().stop_at(now) } else { reliable().stop_at_tip() });
-        for alarms in [0, alarms] {
+        for (fails, records) in [(false, records), (fails, 1), (false, 0)] {
             shard.idle(1);
             let instance = shard.harness.instance("me");
             let subscription = instance.subscribe_in_memory(stream.clone(), &MemoryLeaseStore::new()).await;
-            let stats = subscription.stats_handle();
-            table.write(items(subscription), |_| Ok(())).await.unwrap();
-            assert_eq!(stats.snapshot().errors.loss, alarms, "{records}");
+            let written = table.write(items(subscription), |_| Ok(())).await;
+            assert_eq!(written.err().map(|error| error.class()), fails.then_some(ErrorClass::Loss), "{records}");
             shard.pass(records, minutes);
         }
     }

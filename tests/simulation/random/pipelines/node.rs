@@ -10,11 +10,11 @@ use std::{
 
 use futures::{
     FutureExt, StreamExt,
-    future::{join, join_all},
+    future::{join, join_all, pending},
     stream::select_all,
 };
 use kinesis_stream_seeds::Rng;
-use tokio::{runtime::Builder, task::JoinHandle, time::sleep};
+use tokio::{runtime::Builder, select, task::JoinHandle, time::sleep};
 
 use super::{
     super::deadline,
@@ -214,11 +214,9 @@ impl Program {
         let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
         let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
         let sink = self.sink(flow, archive.as_ref(), &database).boxed();
-        let result = match AssertUnwindSafe(in_lockstep(world.plan.uses_blocking_pool(), sink)).catch_unwind().await {
-            Ok(result) => {
-                self.judge_end(&result, is_cut_off.load(Ordering::Relaxed));
-                Some(result)
-            }
+        let sink = self.unless_cancelled(in_lockstep(world.plan.uses_blocking_pool(), sink));
+        let result = match AssertUnwindSafe(sink).catch_unwind().await {
+            Ok(result) => result.inspect(|result| self.judge_end(result, is_cut_off.load(Ordering::Relaxed))),
             Err(panic) if panic.downcast_ref() == Some(&DRAWN_PANIC) => {
                 world.went_on(&self.owner);
                 None
@@ -239,6 +237,25 @@ impl Program {
             self.judge_job(&result, is_cut_off.load(Ordering::Relaxed));
         }
         lock(&self.handles).clear();
+    }
+
+    /// Drops some pipelines under `ack_on_drop()` at a random time, while there are faults.
+    async fn unless_cancelled<T>(&self, pipeline: impl Future<Output = T>) -> Option<T> {
+        let world = &self.world;
+        let cancellation = async {
+            if world.plan.has(Setting::AckOnDrop) && world.plan.weather != Weather::Calm && world.fails(2) {
+                sleep(millis(world.below(20_000))).await;
+                if !world.faults_are_over.load(Ordering::Relaxed) {
+                    return world.oracle().note(&format!("the pipeline of {} is cancelled", self.owner));
+                }
+            }
+            pending().await
+        };
+        select! {
+            biased;
+            () = cancellation => None,
+            result = pipeline => Some(result),
+        }
     }
 
     async fn sink(

@@ -67,13 +67,15 @@ pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) ->
 pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
     let write = |delivery: Delivery<Payload>| {
         async move {
+            world.may_return_early(200)?;
             match (world.insert(Place::Sink, items([&delivery])).await, world.below(8)) {
+                (Ok(()), 2..7) if world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 // The record is settled while its commit waits, so its payload must not count as held.
                 (Ok(()), 0) => drop(delivery.map(drop).commit().await),
                 (Ok(()), 1) => delivery.into_parts().1.ack(),
                 (Ok(()), _) => delivery.ack(),
                 (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
-                (Err(_), 0) => drop(delivery),
+                (Err(_), 0) if !world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 (Err(failure), _) => delivery.nack_because(failure),
             }
             Ok(())
@@ -111,6 +113,7 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
     let mut batches = batches(world, flow, batching);
     while let Some(batch) = batches.try_next().await? {
         check_batch(world, &batch, batching);
+        world.may_return_early(30)?;
         // The sink may take only the first rows.
         let taken = if world.fails(6) { batch.len() / 2 } else { batch.len() };
         world.oracle().blame(&items(batch.iter().skip(taken)));
@@ -120,6 +123,7 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
             (Ok(()), 2) if taken == batch.len() => drop(commit_all(batch).await),
             (Ok(()), 3) if taken == batch.len() => drop(batch.commit().await),
             (Ok(()), 4) if taken == batch.len() => batch.ack(),
+            (Ok(()), 5) if taken == batch.len() && world.plan.has(Setting::AckOnDrop) => drop(batch),
             (Ok(()), _) => drop(batch.commit_except(|at, _| at >= taken).await),
             (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
             (Err(_), 0) => batch.nack_after(millis(700)),
@@ -137,6 +141,7 @@ pub(super) async fn each_chunk(world: &Arc<World>, flow: Flow, size: usize, wait
         let _slot = take_slot(world, &slots);
         let batch = Batch::from_iter(chunk);
         check_batch(world, &batch, Batching { size, max_weight: None, group_by: None });
+        world.may_return_early(30)?;
         match (world.insert(Place::Sink, items(&batch)).await, world.below(3)) {
             (Ok(()), 0) => drop(commit_all(batch).await),
             (Ok(()), 1) if world.plan.has(Setting::AckOnDrop) => drop(batch),

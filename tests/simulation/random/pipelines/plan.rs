@@ -445,26 +445,18 @@ impl Plan {
             Sink::Relay(_) => !matches!(self.obstruction, Some(Obstruction::Sink { .. })),
             _ => true,
         };
-        // A step that holds items drops them when the pipeline ends at an error.
-        let drops = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::ByShard | Sink::Relay(_))
-            || matches!(
-                self.obstruction,
-                Some(Obstruction::Holds { .. } | Obstruction::Fails { verdict: Verdict::Drop, .. })
-            )
-            || self.any(|step| match step {
-                Step::Fail(verdict, _) => verdict == Verdict::Drop,
-                Step::Split(_) | Step::Filter | Step::Decode(_) | Step::Resequence | Step::Retrying { .. } => false,
-                Step::Unordered { .. } | Step::Buffered { .. } => !self.guards_lookups(),
-                _ => true,
-            });
+        // The subscription is still polled after a drop that is swallowed, or that happens in another task (A2).
+        let hides_drops = matches!(self.obstruction, Some(Obstruction::Fails { verdict: Verdict::Drop, .. }))
+            || self.any(|step| matches!(step, Step::Fail(Verdict::Drop, _) | Step::Channel(_)));
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
-        fits_sink && has_range && !self.loses_key_order() && !(self.has(Setting::AckOnDrop) && drops)
+        fits_sink && has_range && !self.loses_key_order() && !(self.has(Setting::AckOnDrop) && hides_drops)
     }
 
-    /// Whether the sink keeps the lookups that it drops from acknowledging (B15).
-    fn guards_lookups(&self) -> bool {
-        matches!(self.sink, Sink::EachChunk { .. }) || self.processes_chunks()
+    /// Whether the error of a `?` in the step with this index reaches the sink without waiting in a buffer.
+    pub(super) fn passes_errors_after(&self, at: usize) -> bool {
+        let waits = |step: &Step| matches!(step, Step::Buffered { .. } | Step::Chunks(_) | Step::ChunksTimeout(_));
+        !self.steps[at + 1..].iter().any(waits)
     }
 
     pub(super) fn processes_chunks(&self) -> bool {

@@ -7,7 +7,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
 use super::{
     item::{Flow, Item, Payload, items},
     plain_sinks::{answer, check_batch, settle},
-    plan::{Batching, Folding, Recipe},
+    plan::{Batching, Folding, Recipe, Setting},
     steps::batches,
     table::write_upto,
     world::{Failure, TOO_MANY, World},
@@ -74,7 +74,9 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
         async move {
             let item = delivery.payload().item;
             world.may_panic(&[item]);
+            world.may_return_early(200)?;
             match write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await {
+                Ok(()) if world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 Ok(()) => delivery.ack(),
                 Err(failure) if world.declares(failure) => delivery.unavailable(failure),
                 Err(failure) => {

@@ -63,7 +63,13 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             if is_parallel { decoded.parallel().threads(1 + at).boxed() } else { decoded.boxed() }
         }
         Step::Unordered { n, slow } => {
-            flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n).boxed()
+            let of_errors = world.plan.passes_errors_after(at).then(|| Arc::clone(&world));
+            let may_fail = move |delivery| {
+                of_errors.as_ref().map_or(Ok(()), |world| world.may_return_early(200))?;
+                Ok(delivery)
+            };
+            let looked_up = flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n);
+            looked_up.map(move |result| result.and_then(&may_fail)).boxed()
         }
         Step::Buffered { n, slow } => {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()

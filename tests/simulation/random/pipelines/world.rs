@@ -25,8 +25,9 @@ use super::{
     table::Table,
 };
 use crate::{
-    HandlerError, KinesisError,
+    ErrorClass, HandlerError, KinesisError,
     simulation::model::{clock::Clock, harness::millis, limit::Limiter, network::Network},
+    testing,
     util::mutex::lock,
 };
 
@@ -121,6 +122,15 @@ impl World {
     /// True once in `times` calls, until the faults are over.
     pub(super) fn fails(&self, times: u64) -> bool {
         !self.faults_are_over.load(Ordering::Relaxed) && self.below(times) == 0
+    }
+
+    /// Fails once in `odds` times under `ack_on_drop()`, so that a `?` drops what the caller holds and ends the program.
+    pub(super) fn may_return_early(&self, odds: u64) -> Result<(), KinesisError> {
+        if self.plan.has(Setting::AckOnDrop) && self.plan.weather != Weather::Calm && self.fails(odds) {
+            self.oracle().note("a function returns early");
+            return Err(testing::error(ErrorClass::Lasting));
+        }
+        Ok(())
     }
 
     /// Panics now and then, in a function that has these items.

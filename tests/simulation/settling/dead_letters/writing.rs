@@ -102,7 +102,7 @@ async fn with_ack_on_drop_a_drop_is_not_a_failed_attempt() {
     make_suspects(&mut subscription, 2).await;
     drop(next(&mut subscription).await);
     next(&mut subscription).await.nack();
-    sleep(seconds(2)).await;
+    assert!(within(&mut subscription, seconds(3)).await.is_empty());
     assert_eq!((dead_letters(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1".to_owned()], "after a2"));
 }
 

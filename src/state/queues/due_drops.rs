@@ -1,0 +1,69 @@
+//! The drops under `ack_on_drop()` that wait for a later poll of the stream (A2).
+
+use std::{collections::VecDeque, fmt, mem, sync::Mutex};
+
+use tokio::time::Instant;
+
+use crate::{types::id::ShardId, util::mutex::lock};
+
+/// A dropped delivery that stays unsettled until it is confirmed. Dropping it nacks its record.
+pub(crate) trait HeldDelivery: fmt::Debug + Send {
+    fn confirm(self: Box<Self>);
+}
+
+#[derive(Debug)]
+pub(crate) enum DueDrop {
+    /// Records of this shard are settled, and only its checkpoint waits.
+    Settled(ShardId),
+    Held(Box<dyn HeldDelivery>),
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// In the order in which the drops become due.
+    drops: VecDeque<(Instant, DueDrop)>,
+    /// Once no poll can follow, the number of held deliveries that were nacked.
+    abandoned: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DueDrops(Mutex<Queue>);
+
+impl DueDrops {
+    /// Adds a drop that is due `at` this time. Returns `true` if it is the only one, so that the stream has no timer
+    /// for it.
+    pub(crate) fn push(&self, at: Instant, due: DueDrop) -> bool {
+        let mut queue = lock(&self.0);
+        queue.drops.push_back((at, due));
+        if queue.abandoned.is_none() {
+            return queue.drops.len() == 1;
+        }
+        drop(queue);
+        self.abandon();
+        false
+    }
+
+    pub(crate) fn pop_due(&self, now: Instant) -> Option<DueDrop> {
+        lock(&self.0).drops.pop_front_if(|(at, _)| *at <= now).map(|(_, due)| due)
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        lock(&self.0).drops.front().map(|(at, _)| *at)
+    }
+
+    /// Leaves all drops unconfirmed, also later ones.
+    pub(crate) fn abandon(&self) {
+        let mut queue = lock(&self.0);
+        let drops = mem::take(&mut queue.drops);
+        let held = drops.iter().filter(|(_, due)| matches!(due, DueDrop::Held(_))).count();
+        *queue.abandoned.get_or_insert(0) += held as u64;
+        // A nack takes other locks.
+        drop(queue);
+        drop(drops);
+    }
+
+    /// Returns the number of held deliveries that were nacked because no poll could confirm them.
+    pub(crate) fn abandoned_count(&self) -> u64 {
+        lock(&self.0).abandoned.unwrap_or(0)
+    }
+}

@@ -1,0 +1,317 @@
+//! Under `ack_on_drop()`, a drop counts only once the program has polled the subscription a second later (A2).
+
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    sync::{Arc, Mutex},
+};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    steps::{EACH_ONCE, Item, Items, index, items, run_for, split, to_end},
+    targets::Target,
+};
+use crate::{
+    Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
+    simulation::model::harness::{CapturedLogs, Harness, millis, name, names, range, reliable, seconds, take, within},
+    util::mutex::lock,
+};
+
+fn dropping() -> KinesisStream {
+    reliable().ack_on_drop()
+}
+
+fn failure() -> KinesisError {
+    KinesisError::invalid("table", "missing")
+}
+
+/// A table whose writes take 30 to 210 ms, and which may refuse one record.
+#[derive(Clone, Default)]
+struct Table {
+    rows: Arc<Mutex<BTreeSet<String>>>,
+    refuses: Option<&'static str>,
+}
+
+impl Table {
+    async fn write<T>(self, item: crate::Delivery<T>) -> Result<(), KinesisError> {
+        sleep(millis(30 * (1 + name(&item)[1..].parse::<u64>().unwrap() % 7))).await;
+        if self.refuses == Some(name(&item)) {
+            return Err(failure());
+        }
+        lock(&self.rows).insert(name(&item).to_owned());
+        Ok(())
+    }
+
+    async fn write_all(self, chunk: Vec<crate::Delivery>) -> Result<(), KinesisError> {
+        sleep(millis(400)).await;
+        if chunk.iter().any(|item| self.refuses == Some(name(item))) {
+            return Err(failure());
+        }
+        lock(&self.rows).extend(chunk.iter().map(|item| name(item).to_owned()));
+        Ok(())
+    }
+}
+
+type Program = fn(&mut Subscription, Table) -> BoxFuture<'_, Result<(), KinesisError>>;
+
+/// Programs that acknowledge only by dropping. They borrow the subscription, which therefore outlives their records.
+const PROGRAMS: [Program; 7] = [
+    |records, table| {
+        async move {
+            while let Some(record) = records.try_next().await? {
+                table.clone().write(record).await?;
+            }
+            Ok(())
+        }
+        .boxed()
+    },
+    |records, table| records.try_for_each_concurrent(8, move |record| table.clone().write(record)).boxed(),
+    |records, table| {
+        records.map_ok(move |record| table.clone().write(record)).try_buffer_unordered(8).try_collect().boxed()
+    },
+    |records, table| records.map_ok(move |record| table.clone().write(record)).try_buffered(8).try_collect().boxed(),
+    |records, table| records.buffer_by_key(8, move |record| table.clone().write(record)).try_collect().boxed(),
+    |records, table| {
+        let write = |table: Table, record| table.clone().write(record).map(|written| written.map(|()| table));
+        records.forward(sink::unfold(table, write)).boxed()
+    },
+    |records, table| {
+        let chunks = crate::TryChunkStreamExt::try_chunks_timeout(records, 16, millis(300));
+        chunks.try_for_each_chunk(move |chunk| table.clone().write_all(chunk)).boxed()
+    },
+];
+
+fn two_shards() -> Harness {
+    let harness = Harness::new(&["a", "b"]);
+    for shard in ["a", "b"] {
+        harness.kinesis.put_keys(shard, &"klmnopqr".repeat(15));
+    }
+    harness
+}
+
+/// The records that a new start gets.
+async fn left(harness: &Harness, stream: KinesisStream) -> BTreeSet<String> {
+    let mut subscription = harness.instance("next").subscribe(stream).await;
+    names(&within(&mut subscription, seconds(30)).await).into_iter().map(str::to_owned).collect()
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn neither_an_error_nor_a_cancellation_loses_a_record() {
+    let streams: [fn() -> KinesisStream; 3] = [dropping, || dropping().remember_acks(), || dropping().stop_at_tip()];
+    let endings = [(Some("a0"), 99_000), (Some("b77"), 99_000), (Some("a119"), 99_000), (None, 700), (None, 2_900)];
+    for (number, program) in PROGRAMS.iter().enumerate() {
+        for (stream, (refuses, cancel_at)) in streams.iter().flat_map(|stream| endings.map(|end| (stream, end))) {
+            let (harness, table) = (two_shards(), Table { refuses, ..Table::default() });
+            let mut subscription = harness.instance("me").subscribe(stream()).await;
+            let ended = timeout(millis(cancel_at), program(&mut subscription, table.clone())).await;
+            assert!(!matches!(ended, Ok(Ok(()))));
+            // The process lives on for a while.
+            sleep(seconds(3)).await;
+            subscription.close().await;
+            let left = left(&harness, reliable().remember_acks()).await;
+            let all = ["a", "b"].into_iter().flat_map(|shard| range(shard, 0..120));
+            let lost: Vec<_> = all.filter(|name| !lock(&table.rows).contains(name) && !left.contains(name)).collect();
+            assert_eq!(lost, [""; 0], "program {number}, {refuses:?}, {cancel_at} ms, {:?}", stream());
+        }
+    }
+}
+
+// A2, B6, L9
+#[tokio::test(start_paused = true)]
+async fn a_graceful_close_and_the_end_of_a_job_repeat_no_record() {
+    for (number, program) in PROGRAMS.iter().enumerate() {
+        for is_job in [false, true] {
+            let (harness, table, logs) = (two_shards(), Table::default(), CapturedLogs::new());
+            let instance = harness.instance("me");
+            let mut subscription = if is_job {
+                instance.subscribe(dropping().stop_at_tip().drain_timeout(millis(500))).await
+            } else {
+                instance.subscribe(dropping()).await.close_on(sleep(millis(1_900)))
+            };
+            to_end(program(&mut subscription, table.clone())).await.unwrap();
+            let report = subscription.close().await;
+            assert!(report.is_clean() && report.is_complete() == is_job, "program {number}: {report}");
+            assert!(is_job || harness.millis() < 4_000, "program {number}: {} ms", harness.millis());
+            assert_eq!(logs.with(""), [""; 0], "program {number}");
+            let (left, rows) = (left(&harness, reliable()).await, lock(&table.rows).clone());
+            assert_eq!((rows.intersection(&left).count(), rows.len() + left.len()), (0, 240), "program {number}");
+        }
+    }
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn take_while_does_not_acknowledge_the_record_at_which_it_stops() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+    harness.kinesis.put("a", 10);
+    let mut subscription = harness.instance("me").subscribe(dropping()).await;
+    let before = (&mut subscription).try_take_while(|record| ready(Ok(name(record) != "a4")));
+    before.map_ok(crate::Delivery::ack).try_collect::<()>().await.unwrap();
+    let report = subscription.close().await;
+    assert_eq!((harness.checkpoint("a").await.as_str(), report.acknowledged, report.left), ("after a3", 4, 6));
+    assert_eq!(logs.with("call `ack`").len(), 1);
+    assert!(harness.millis() < 2_500);
+}
+
+// A2, A5
+#[tokio::test(start_paused = true)]
+async fn the_wait_holds_back_no_capacity_no_key_and_no_record_of_a_closed_shard() {
+    for max_in_flight in [1, 100] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put_keys("a", &"k".repeat(500));
+        harness.kinesis.split("a", ["b", "c"]);
+        harness.kinesis.put("b", 1);
+        let subscription = harness.instance("me").subscribe(dropping().max_in_flight(max_in_flight)).await;
+        let mut handled = items(subscription).buffer_by_key(8, |_| ready(Ok::<_, KinesisError>(())));
+        assert_eq!((&mut handled).take(500).count().await, 500);
+        assert!(harness.millis() < 500, "{} ms", harness.millis());
+        handled.try_next().await.unwrap();
+        assert!(harness.millis() < 2_000, "the child starts after {} ms", harness.millis());
+    }
+}
+
+// A2, H1
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_shard_is_not_stored_before_its_last_drop_counts() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 3);
+    harness.kinesis.split("a", ["b", "c"]);
+    let mut subscription = harness.instance("me").subscribe(dropping()).await;
+    drop(take(&mut subscription, 3).await);
+    sleep(seconds(30)).await;
+    assert_eq!(harness.checkpoint("a").await, "at a0");
+    within(&mut subscription, millis(100)).await;
+    assert_eq!(harness.checkpoint("a").await, "SHARD_END");
+}
+
+// A2, A3
+#[tokio::test(start_paused = true)]
+async fn a_drop_delays_only_the_checkpoints_that_would_pass_it() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 3);
+    let mut subscription = harness.instance("me").subscribe(dropping()).await;
+    let [first, second, third] = take(&mut subscription, 3).await.try_into().unwrap();
+    drop(second);
+    assert_eq!((first.commit().await.unwrap(), third.commit().await.unwrap()), (Commit::Stored, Commit::Deferred));
+    within(&mut subscription, millis(990)).await;
+    sleep(seconds(5)).await;
+    assert_eq!(harness.checkpoint("a").await, "after a0");
+    within(&mut subscription, millis(1_100)).await;
+    assert_eq!(harness.checkpoint("a").await, "after a2");
+}
+
+// A2, A9
+#[tokio::test(start_paused = true)]
+async fn one_dropped_part_makes_its_record_wait() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    let mut subscription = harness.instance("me").subscribe(dropping()).await;
+    let mut parts = take(&mut subscription, 1).await.remove(0).split(|_| [0, 1]);
+    drop(parts.remove(0));
+    parts.remove(0).ack();
+    sleep(seconds(5)).await;
+    assert_eq!(harness.checkpoint("a").await, "at a0");
+    within(&mut subscription, millis(1_100)).await;
+    assert_eq!(harness.checkpoint("a").await, "after a0");
+}
+
+// A2, A17
+#[tokio::test(start_paused = true)]
+async fn drops_that_count_are_remembered_behind_an_unsettled_record() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 4);
+    let mut subscription = harness.instance("me").subscribe(dropping().remember_acks()).await;
+    let [first, second, third, fourth] = take(&mut subscription, 4).await.try_into().unwrap();
+    drop((second, third));
+    within(&mut subscription, seconds(3)).await;
+    drop((fourth, subscription, first));
+    sleep(seconds(1)).await;
+    assert_eq!(Vec::from_iter(left(&harness, reliable().remember_acks()).await), ["a0", "a3"]);
+}
+
+// A2, E6
+#[tokio::test(start_paused = true)]
+async fn a_hand_over_repeats_no_dropped_record() {
+    let (harness, handled) = (Harness::new(&["a", "b"]), Mutex::new(Vec::new()));
+    let serve = async |owner, after| {
+        sleep(seconds(after)).await;
+        let subscription = harness.instance(owner).subscribe(dropping()).await;
+        items(subscription).for_each(|item| ready(lock(&handled).push(item.unwrap().payload().clone()))).await;
+    };
+    let produce = async {
+        for _ in 0..400 {
+            harness.kinesis.put("a", 1);
+            harness.kinesis.put("b", 1);
+            sleep(millis(100)).await;
+        }
+    };
+    run_for(45, futures::future::join3(serve("one", 0), serve("other", 5), produce)).await;
+    assert_eq!((harness.takes().await, lock(&handled).len()), (3, 800));
+}
+
+// A2, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_that_drops_its_records_after_the_end_fails_and_recommends_ack() {
+    for acks in [false, true] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        let subscription = harness.instance("me").subscribe(dropping().stop_at_tip()).await;
+        let context = Arc::clone(subscription.context());
+        let records: Vec<_> = to_end(subscription.try_collect()).await.unwrap();
+        records.into_iter().for_each(|record| if acks { record.ack() } else { drop(record) });
+        context.close().await;
+        let error = context.outcome_at_shutdown().err().map(|error| error.to_string());
+        assert_eq!(error.as_ref().map(|error| error.contains("call `ack`")), (!acks).then_some(true), "{error:?}");
+        assert_eq!(harness.checkpoint("a").await, if acks { "after a9" } else { "at a0" });
+    }
+}
+
+// A2, B6
+#[tokio::test(start_paused = true)]
+async fn a_step_after_take_fails_if_its_last_drops_cannot_count() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    let subscription = harness.instance("me").subscribe(dropping()).await;
+    let odd = items(subscription).try_filter(|item| ready(index(item) % 2 == 1)).take(3);
+    let error = to_end(odd.handle(4, async |_: &Item| anyhow::Ok(())).into_future()).await.unwrap_err();
+    assert!(error.to_string().contains("call `ack`"), "{error}");
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn no_position_of_a_sink_passes_a_record_whose_lookup_has_failed() {
+    let cases = [0, 1, 3].into_iter().flat_map(|parts| Target::all().into_iter().enumerate().zip([parts; 4]));
+    for ((kind, target), parts) in cases {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        let rows = |items: Items| if parts == 0 { items } else { split(items, parts) };
+        let look_up = async |item: Item| {
+            let fails = ["a6", "a6/0"].contains(&item.payload().as_str());
+            sleep(millis(if fails { 500 } else { 10 })).await;
+            if fails { Err(failure()) } else { Ok(item) }
+        };
+        let failing = |items| rows(items).map_ok(look_up).try_buffer_unordered(64).boxed();
+        target.serve(&harness, dropping(), || (), failing).await.unwrap_err();
+        target.serve(&harness, dropping(), || (), rows).await.unwrap();
+        let expected = if parts == 0 { range("a", 0..10) } else { super::steps::parts(10, parts) };
+        assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {parts} parts");
+    }
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn a_filter_that_drops_before_a_sink_delays_it_by_a_second() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1_000);
+        let even = |records| items(records).try_filter(|item| ready(index(item) % 2 == 0)).boxed();
+        to_end(target.run(&harness, dropping().stop_at_tip(), even)).await.unwrap();
+        let expected = range("a", 0..1_000).into_iter().step_by(2).collect();
+        assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}");
+        // `run` waits for 5 s at its end.
+        assert!(harness.millis() < 8_000, "{kind}: {} ms", harness.millis());
+    }
+}
