@@ -581,8 +581,9 @@ impl KinesisStream {
     /// Sets the stream to which records that have exhausted their attempts are written as dead letters. Not set by
     /// default.
     ///
-    /// The dead-letter stream must differ from the source stream, and take records that are at least as large.
-    /// Otherwise `subscribe` fails with [`KinesisError::Invalid`]. If it does not exist, `subscribe` fails with
+    /// The dead-letter stream must differ from the source stream, take records that are at least as large, and be
+    /// encrypted if the source is. Otherwise `subscribe` fails with
+    /// [`KinesisError::Invalid`]. If it does not exist, `subscribe` fails with
     /// [`KinesisError::DeadLetterStream`], unless [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it.
     /// The credentials need `kinesis:PutRecord` on it, and `kinesis:DescribeStreamSummary` for these checks. Without
     /// the second permission, `subscribe` logs a warning and starts without them, unless both streams have the same

@@ -18,7 +18,7 @@ use crate::{
         resume::SinkClaim,
         start::{Ancestry, ResolvedStart},
     },
-    types::id::ShardId,
+    types::{id::ShardId, sink_position::PositionOrder},
 };
 
 /// A shard's state according to the listing and its lease row.
@@ -135,12 +135,14 @@ impl LineageSnapshot {
         }
     }
 
-    /// Returns whether the lease rows show that the consumer has had a sink for `shard`. A shard that had ended before
-    /// the sink was adopted has no mark of its own, so those of its descendants count too.
+    /// Returns whether the lease rows show that the consumer has had a sink for `shard`.
+    ///
+    /// The shard's own row has no mark if it had ended before, or if the sink has not moved its checkpoint. In the rows
+    /// of unrelated shards only a write counts, because a refused start may have opened them.
     pub(crate) fn has_had_sink(&self, shard: &ShardId) -> bool {
-        std::iter::once(shard)
-            .chain(self.descendants(shard))
-            .any(|shard| self.shard(shard).marks.settled_stamp.is_some())
+        let mut lineage = std::iter::once(shard).chain(self.descendants(shard));
+        self.shards.values().any(|other| other.marks.settled_stamp > Some(PositionOrder::NONE))
+            || lineage.any(|shard| self.shard(shard).marks.settled_stamp.is_some())
     }
 
     /// Returns all descendants of `shard` in breadth-first order, each once, excluding `shard` itself.

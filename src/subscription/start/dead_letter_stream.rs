@@ -59,12 +59,19 @@ pub(super) async fn prepare(
     check_record_size(stream, &summary, source)?;
     let mut encrypted_from = None;
     for update in &updates {
-        let updated = apply(context, limiter, stream, summary, update).await;
-        summary = updated.map_err(|failure| KinesisError::from_stream_call(stream, failure))?;
+        let result = apply(context, limiter, stream, summary, update).await;
+        summary = result.map_err(|failure| KinesisError::from_stream_call(stream, failure))?;
         // This also applies if the stream had a key already, because another instance may have just set it.
         if let StreamUpdate::Encrypt(_) = update {
             encrypted_from = Some(Instant::now() + ENCRYPTION_LAG);
         }
+    }
+    if source.kms_key.is_some() && summary.kms_key.is_none() {
+        let problem = format!(
+            "expected an encrypted stream, as its source is, so encrypt it with `aws kinesis start-stream-encryption` \
+             or set `dead_letter_if_missing`; given: {stream}"
+        );
+        return Err(KinesisError::invalid("dead_letter", problem));
     }
     Ok(encrypted_from)
 }
@@ -96,7 +103,7 @@ async fn describe(
     let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
     let cached = if is_required { None } else { Some(limiter.describe_cached(&*context.service, stream).await) };
     // A mere existence check is not worth the quota for retrying a throttled call.
-    let is_existence_check = create.is_none() && max_record_kib.is_none();
+    let is_existence_check = create.is_none() && max_record_kib.is_none() && source.kms_key.is_none();
     let first = match cached {
         Some(cached) if is_existence_check || !cached.is_throttled() => cached,
         _ => limiter.describe_queued(&*context.service, stream).await,

@@ -83,12 +83,12 @@ async fn dropping_acknowledges_if_the_descriptor_says_so() {
     let covered = Some(after(&taken[3]));
     let last = taken.pop().unwrap();
     drop(taken);
-    eventually("the checkpoint covers the dropped records", async || {
-        // A drop counts only at a later poll.
-        assert!(futures::poll!(futures::StreamExt::next(&mut subscription)).is_pending());
-        rows(&store, stream).await[shard].checkpoint == covered
-    })
-    .await;
+    let is_covered = async || rows(&store, stream).await[shard].checkpoint == covered;
+    // A drop counts only at a later poll.
+    tokio::select! {
+        () = eventually("the checkpoint covers the dropped records", is_covered) => {}
+        record = record(&mut subscription) => panic!("{record:?}"),
+    }
     drop(subscription);
     eventually("the lease is released", async || rows(&store, stream).await[shard].owner.is_none()).await;
     // The subscription is gone: a record dropped now is redelivered.

@@ -239,7 +239,7 @@ async fn a_hand_over_repeats_no_dropped_record() {
     let serve = async |owner, after| {
         sleep(seconds(after)).await;
         let subscription = harness.instance(owner).subscribe(dropping()).await;
-        items(subscription).for_each(|item| ready(lock(&handled).push(item.unwrap().payload().clone()))).await;
+        items(subscription).for_each(async |item| lock(&handled).push(item.unwrap().payload().clone())).await;
     };
     let produce = async {
         for _ in 0..400 {
@@ -261,7 +261,7 @@ async fn a_job_that_drops_its_records_after_the_end_fails_and_recommends_ack() {
         let subscription = harness.instance("me").subscribe(dropping().stop_at_tip()).await;
         let context = Arc::clone(subscription.context());
         let records: Vec<_> = to_end(subscription.try_collect()).await.unwrap();
-        records.into_iter().for_each(|record| if acks { record.ack() } else { drop(record) });
+        records.into_iter().filter(|_| acks).for_each(crate::Delivery::ack);
         context.close().await;
         let error = context.outcome_at_shutdown().err().map(|error| error.to_string());
         assert_eq!(error.as_ref().map(|error| error.contains("call `ack`")), (!acks).then_some(true), "{error:?}");
@@ -307,7 +307,7 @@ async fn a_filter_that_drops_before_a_sink_delays_it_by_a_second() {
     for (kind, target) in Target::all().into_iter().enumerate() {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1_000);
-        let even = |records| items(records).try_filter(|item| ready(index(item) % 2 == 0)).boxed();
+        let even = |records| items(records).try_filter(|item| ready(index(item).is_multiple_of(2))).boxed();
         to_end(target.run(&harness, dropping().stop_at_tip(), even)).await.unwrap();
         let expected = range("a", 0..1_000).into_iter().step_by(2).collect();
         assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}");

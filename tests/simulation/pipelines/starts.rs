@@ -521,6 +521,27 @@ async fn without_the_setting_a_sink_gets_no_record_again_unless_the_consumer_is_
 
 // Z1
 #[tokio::test(start_paused = true)]
+async fn a_wiped_sink_is_filled_again_although_it_has_not_moved_the_checkpoint_of_every_shard() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, wiped) = (Harness::new(&["a", "b"]), target.backup());
+        harness.kinesis.put("a", 3);
+        harness.kinesis.put("b", 3);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        harness.kinesis.put("a", 3);
+        let unmoved = harness.row("b").await.unwrap();
+        target.serve(&harness, horizon().adopt_checkpoints(), || (), plain).await.unwrap();
+        let (moved, later) = (harness.row("a").await.unwrap(), forgetting(&harness));
+        later.restore(moved).await;
+        later.restore(unmoved).await;
+        wiped.serve(&later, horizon(), || (), plain).await.unwrap();
+        assert_eq!(wiped.tally(&[range("a", 0..6), range("b", 0..3)]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
 async fn a_wiped_sink_is_filled_again_although_a_parent_had_ended_before_the_adoption() {
     for (kind, target) in Target::all().into_iter().enumerate() {
         let (harness, wiped) = (Harness::new(&["a"]), target.backup());

@@ -249,7 +249,7 @@ impl Program {
                     return world.oracle().note(&format!("the pipeline of {} is cancelled", self.owner));
                 }
             }
-            pending().await
+            pending::<()>().await;
         };
         select! {
             biased;

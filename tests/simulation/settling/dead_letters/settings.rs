@@ -101,6 +101,23 @@ async fn a_stream_of_the_same_name_in_another_account_takes_dead_letters() {
 
 // L4
 #[tokio::test(start_paused = true)]
+async fn an_unencrypted_dead_letter_stream_is_refused_only_for_an_encrypted_source() {
+    for (key, dead_key, is_refused) in [(Some(KEY), None, true), (Some(KEY), Some("other"), false), (None, None, false)]
+    {
+        let harness = source(key, DAY);
+        create_dead(&harness, None);
+        let me = harness.instance("me");
+        if let Some(key) = dead_key {
+            crate::kinesis::Service::update(&*me.service, "dead", &StreamUpdate::Encrypt(key.into())).await.unwrap();
+            sleep(seconds(60)).await;
+        }
+        let error = start::start(me.context(with_dead_letters())).await.err().map(|error| error.to_string());
+        assert_eq!(error.map(|error| error.contains("start-stream-encryption")), is_refused.then_some(true));
+    }
+}
+
+// L4
+#[tokio::test(start_paused = true)]
 async fn a_dead_letter_stream_that_takes_smaller_records_is_refused_and_left_unchanged() {
     for (stream, throttles) in [(with_dead_letters(), 0), (with_dead_letters(), 3), (creating(), 0)] {
         let harness = source(Some(KEY), WEEK);
