@@ -376,7 +376,8 @@ pub enum KinesisError {
     /// A [bounded read](crate::KinesisStream::stop_at) processes the remaining records, and then fails with this error.
     #[error(
         "stream {stream}, shard {shard}: the checkpoint {checkpoint} no longer points to an available record; reading \
-         restarts at the oldest one. Restore any expired records from their source, and raise the retention"
+         restarts at the oldest one. Restore any expired records from their source, raise the retention, and keep the \
+         leases in a durable store"
     )]
     #[non_exhaustive]
     CheckpointLost {

@@ -435,8 +435,8 @@ impl Planner {
     /// Records freshly read rows, checks them for problems, and continues the pass with shard lookups if any are
     /// needed. Also initializes the stream state, once the first listing has arrived.
     ///
-    /// The pass ends early if the rows belong to a stream elsewhere, suggest that the stream was recreated, or show that
-    /// this process must yield to another process with the same owner id (E4).
+    /// The pass ends early if the rows belong to a stream elsewhere, suggest that the stream was recreated, or show
+    /// that this process must yield to another process with the same owner id (E4).
     fn apply_rows(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         self.pass_info.follows_listing = self.listings.take_ended();
         self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);

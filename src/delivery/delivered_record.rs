@@ -195,7 +195,10 @@ impl DeliveredRecord {
     /// after a later poll (A2).
     pub(super) fn settle_dropped(&mut self) {
         match &self.record {
-            DeliveryUnit::Whole(_) => self.handle.state.mark_dropped(self.handle.record_id),
+            DeliveryUnit::Whole(_) => {
+                OpenVerdict::on_dropped(self.verdict.as_ref());
+                self.handle.state.mark_dropped(self.handle.record_id);
+            }
             DeliveryUnit::Part(split, _) => lock(&split.outcomes).has_dropped_part = true,
         }
         self.settle(true);

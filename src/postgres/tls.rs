@@ -86,8 +86,8 @@ pub(super) fn connector(options: &SslOptions) -> Result<MakeRustlsConnect, Strin
     Ok(MakeRustlsConnect::new(config))
 }
 
-/// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, or else the
-/// system's roots if no mode is set.
+/// Loads the root certificates that `sslrootcert` selects. The default is the user's `root.crt` if it exists, or else
+/// the system's roots if no mode is set.
 fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, String> {
     let system_roots = || rustls_native_certs::load_native_certs().certs;
     match &options.roots {

@@ -256,8 +256,8 @@ impl KinesisStream {
     }
 
     /// Lets an exactly-once sink continue at this consumer's checkpoints in the shards for which it has no position.
-    /// Without this setting, the subscription ends with [`Invalid`](KinesisError::Invalid) if the sink would get records
-    /// that the consumer has processed without a sink.
+    /// Without this setting, the subscription ends with [`Invalid`](KinesisError::Invalid) if the sink would get
+    /// records that the consumer has processed without a sink.
     ///
     /// Use this setting to migrate an at-least-once consumer to `PostgresSink`, an `Archive` or
     /// [`resume_from`](Self::resume_from), keeping the same consumer name and lease store. The sink continues after the
@@ -502,10 +502,10 @@ impl KinesisStream {
     /// a cancellation that ends the pipeline loses nothing: the next start repeats the last records. A graceful close,
     /// a hand-over and the end of a bounded read wait for that poll. Capacity and keys are free immediately.
     ///
-    /// **A failure looks like success if the subscription is still polled a second later,** as when the program swallows
-    /// the error, the error occurs in a spawned task, or it waits that long in an ordered buffer. Nack the record in
-    /// such code. Call [`ack`](crate::Delivery::ack) in a program that ends with `take` or `break`, or that holds
-    /// records until the stream ends, because no poll follows its last drops.
+    /// **A failure looks like success if the subscription is still polled a second later,** as when the program
+    /// swallows the error, the error occurs in a spawned task, or it waits that long in an ordered buffer. Nack the
+    /// record in such code. Call [`ack`](crate::Delivery::ack) in a program that ends with `take` or `break`, or that
+    /// holds records until the stream ends, because no poll follows its last drops.
     pub fn ack_on_drop(self) -> Self {
         self.on_drop(OnDrop::Ack)
     }
@@ -582,9 +582,10 @@ impl KinesisStream {
     /// default.
     ///
     /// The dead-letter stream must differ from the source stream, take records that are at least as large, and be
-    /// encrypted if the source is. Otherwise `subscribe` fails with
-    /// [`KinesisError::Invalid`]. If it does not exist, `subscribe` fails with
-    /// [`KinesisError::DeadLetterStream`], unless [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it.
+    /// encrypted if the source is. Otherwise `subscribe` fails with [`KinesisError::Invalid`]. If it does not exist,
+    /// `subscribe` fails with [`KinesisError::DeadLetterStream`], unless
+    /// [`dead_letter_if_missing`](Self::dead_letter_if_missing) creates it.
+    ///
     /// The credentials need `kinesis:PutRecord` on it, and `kinesis:DescribeStreamSummary` for these checks. Without
     /// the second permission, `subscribe` logs a warning and starts without them, unless both streams have the same
     /// name, or `dead_letter_if_missing` has an encryption or a retention to copy.

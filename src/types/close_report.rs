@@ -112,8 +112,8 @@ impl CloseReport {
                     .into()
             }
             Some(Shortfall::LateDrops) => {
-                "its last records were dropped too late for `ack_on_drop()`, which needs a later poll of the stream. So \
-                 call `ack` on each record, and filter with `filter_acking`"
+                "its last records were dropped too late for `ack_on_drop()`, which needs a later poll of the stream. \
+                 So call `ack` on each record, and filter with `filter_acking`"
                     .into()
             }
             Some(Shortfall::StuckPeer) => {

@@ -96,8 +96,7 @@ mod tests {
 
     // A2
     #[test]
-    fn without_a_budget_a_mark_stays_current() {
-        let mark = CoopSnapshot::try_capture().unwrap();
-        assert!(mark.is_current());
+    fn without_a_budget_there_is_no_mark() {
+        assert!(CoopSnapshot::try_capture().is_none());
     }
 }

@@ -75,12 +75,23 @@ async fn write(broker: ConnectedKinesisBroker, database: &MemoryDatabase, stream
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_punctual_daily_sink_with_leases_in_memory_ends_well() {
+async fn a_punctual_daily_sink_ends_well_if_its_leases_say_when_it_last_ran() {
     let shard = Shard::new(Continues, every(300));
     let database = MemoryDatabase::default();
     for (day, rows) in [(0, 12), (1, 288), (2, 288)] {
-        let broker = shard.connect(HOUR + day * DAY, MemoryLeaseStore::new()).await;
+        let broker = shard.connect(HOUR + day * DAY, shard.leases.clone()).await;
         assert_eq!(write(broker, &database, job()).await, (Done, rows));
+    }
+}
+
+// The sink's position has no time, so the second and the third run see the same.
+#[tokio::test(start_paused = true)]
+async fn a_daily_sink_with_leases_in_memory_writes_its_rows_and_fails_as_after_a_missed_night() {
+    let shard = Shard::new(Continues, every(300));
+    let database = MemoryDatabase::default();
+    for (day, expected) in [(0, (Done, 12)), (1, (Lost, 288)), (3, (Lost, 288))] {
+        let broker = shard.connect(HOUR + day * DAY, MemoryLeaseStore::new()).await;
+        assert_eq!(write(broker, &database, job()).await, expected);
     }
 }
 

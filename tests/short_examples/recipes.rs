@@ -147,31 +147,32 @@ mod by_drop {
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn a_question_mark_acknowledges_the_record_that_failed() {
+    async fn a_question_mark_does_not_acknowledge_the_record_that_failed() {
         let (quakes, verdicts) = testing::subscription(["no number"]).stream(quakes()).await;
         let parsed = quakes.err_into().try_for_each_concurrent(64, async |quake| {
             str::from_utf8(quake.payload())?.parse::<u32>()?;
             anyhow::Ok(())
         });
         parsed.await.unwrap_err();
-        assert_eq!(verdicts.all(), [Verdict::Acked]);
+        assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn take_while_acknowledges_the_record_at_which_it_stops() {
+    async fn take_while_acknowledges_none_of_its_last_drops() {
         let (quakes, verdicts) = testing::subscription(["weak", "strong", "weak"]).stream(quakes()).await;
         let weak = quakes.take_while(|quake| future::ready(quake.as_ref().unwrap().payload() == "weak"));
         assert_eq!(weak.count().await, 1);
-        assert_eq!(verdicts.all(), [Verdict::Acked, Verdict::Acked, Verdict::Open]);
+        assert_eq!(verdicts.all(), [Verdict::Dropped, Verdict::Dropped, Verdict::Open]);
     }
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn a_cancelled_future_acknowledges_the_record_that_it_owns() {
+    async fn a_cancelled_future_acknowledges_its_record_if_the_program_reads_on() {
         let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
         let hang = async |_quake: Delivery| future::pending::<()>().await;
         timeout(Duration::from_secs(1), hang(quakes.try_next().await.unwrap().unwrap())).await.unwrap_err();
+        assert_eq!(quakes.count().await, 0);
         assert_eq!(verdicts.all(), [Verdict::Acked]);
     }
 
@@ -187,11 +188,12 @@ mod by_drop {
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn cancelling_a_pipeline_that_borrows_its_subscription_acknowledges_the_unfinished_records() {
+    async fn cancelling_a_pipeline_that_borrows_its_subscription_acknowledges_no_unfinished_record() {
         let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
         let hang = async |_quake| future::pending::<()>().await;
         timeout(Duration::from_secs(5), quakes.by_ref().map(hang).buffer_unordered(64).count()).await.unwrap_err();
-        assert_eq!(verdicts.all(), [Verdict::Acked]);
+        quakes.close().await;
+        assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 
     // A2, L9

@@ -1,8 +1,8 @@
 //! Detects lease rows of another stream of the same name, for example in another region (H7).
 //!
-//! A row that names the origin of its stream proves that. Without an origin, the only sign is a live instance that holds
-//! the row. The instances of a recreated stream also hold such rows, but only until they notice the recreation or their
-//! leases expire.
+//! A row that names the origin of its stream proves that. Without an origin, the only sign is a live instance that
+//! holds the row. The instances of a recreated stream also hold such rows, but only until they notice the recreation or
+//! their leases expire.
 
 use tokio::time::Instant;
 
@@ -27,9 +27,9 @@ pub(super) fn check_origin(
     let of_other_streams = table.rows().filter(|row| row.stream_created != stream.created);
     let other = of_other_streams.filter_map(StreamOrigin::of_row).find(|origin| origin != own)?;
     let problem = format!(
-        "the lease store has the checkpoints of consumer {:?} for the stream of this name of {other}, and this one is of \
-         {own}. Check the region and the endpoint. To read both streams, use another lease store or consumer name, or \
-         subscribe to this one by its ARN",
+        "the lease store has the checkpoints of consumer {:?} for the stream of this name of {other}, and this one is \
+         of {own}. Check the region and the endpoint. To read both streams, use another lease store or consumer name, \
+         or subscribe to this one by its ARN",
         identity.consumer
     );
     Some(KinesisError::invalid("stream", problem))

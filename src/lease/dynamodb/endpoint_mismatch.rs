@@ -59,9 +59,9 @@ impl Intercept for EndpointCheck {
             return Ok(());
         }
         let refusal = StoreError::new(format!(
-            "the lease table is on AWS, but the stream is not: a run against {kinesis} could erase the checkpoints of a \
-             deployed consumer. Set `endpoint` and `test_credentials` on the lease store too. If you mean the table on \
-             AWS, set the store's `endpoint` to {table}"
+            "the lease table is on AWS, but the stream is not: a run against {kinesis} could erase the checkpoints of \
+             a deployed consumer. Set `endpoint` and `test_credentials` on the lease store too. If you mean the table \
+             on AWS, set the store's `endpoint` to {table}"
         ));
         Err(self.refusal.get_or_init(|| refusal.with_kind(StoreErrorKind::Unusable)).clone().into())
     }

@@ -201,7 +201,8 @@ impl ShardReader {
             // The lease row keeps its marks, so every later start also fails here.
             return pending().await;
         }
-        if opening.is_row_foreign() && !lineage.has_had_sink(&id) {
+        // With `adopt_checkpoints`, a shard starts over only if a seek has led the sink back to an ancestor.
+        if opening.is_row_foreign() && !lineage.adopts_checkpoints && !lineage.has_had_sink(&id) {
             self.context.fail(unadopted_checkpoint_error(&id));
             return pending().await;
         }
@@ -351,8 +352,8 @@ fn lost_rows_error(shard: &ShardId) -> KinesisError {
 fn unadopted_checkpoint_error(shard: &ShardId) -> KinesisError {
     let problem = format!(
         "it has no position for shard {shard}, which the consumer has already read without it, so rows could be \
-         written twice. To continue at the checkpoints, set `adopt_checkpoints()`. To fill the sink from the start, use \
-         a new consumer name"
+         written twice. To continue at the checkpoints, set `adopt_checkpoints()`. To fill the sink from the start, \
+         use a new consumer name"
     );
     KinesisError::invalid("sink", problem)
 }

@@ -24,6 +24,9 @@ struct Queue {
     drops: VecDeque<(Instant, DueDrop)>,
     /// Once no poll can follow, the number of held deliveries that were nacked.
     abandoned: Option<u64>,
+    /// When the last confirmed drop was due.
+    #[cfg(feature = "testing")]
+    confirmed_until: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +47,11 @@ impl DueDrops {
     }
 
     pub(crate) fn pop_due(&self, now: Instant) -> Option<DueDrop> {
-        lock(&self.0).drops.pop_front_if(|(at, _)| *at <= now).map(|(_, due)| due)
+        let mut queue = lock(&self.0);
+        let popped = queue.drops.pop_front_if(|(at, _)| *at <= now)?;
+        #[cfg(feature = "testing")]
+        queue.confirmed_until.replace(popped.0);
+        Some(popped.1)
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -65,5 +72,13 @@ impl DueDrops {
     /// Returns the number of held deliveries that were nacked because no poll could confirm them.
     pub(crate) fn abandoned_count(&self) -> u64 {
         lock(&self.0).abandoned.unwrap_or(0)
+    }
+
+    /// Returns whether a drop at the time `dropped_at` was not confirmed, and no longer can be.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_abandoned(&self, dropped_at: Instant) -> bool {
+        let queue = lock(&self.0);
+        let due_at = dropped_at + crate::config::timing::DROP_CONFIRMATION_DELAY;
+        queue.abandoned.is_some() && queue.confirmed_until < Some(due_at)
     }
 }

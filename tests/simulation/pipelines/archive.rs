@@ -189,7 +189,7 @@ async fn no_commit_passes_a_rejected_record_before_its_dead_letter_is_written() 
 #[tokio::test(start_paused = true)]
 async fn each_limit_and_a_hidden_field_get_one_warning_each() {
     let by_id = |item: &Delivery<Value>| item.payload()["id"].to_string();
-    let files = || Files::new(JsonLines::plain).partition_by("n", by_id);
+    let files = || Files::new(JsonLines::plain).hourly("date", "hour").partition_by("n", by_id);
     let table = [
         (files().max_files(2), [1, 0, 1]),
         (files().daily("day"), [0; 3]),

@@ -220,7 +220,7 @@ async fn a_key_and_a_retention_that_somebody_has_chosen_are_kept() {
     let harness = source(Some(KEY), WEEK);
     create_dead(&harness, None);
     let me = harness.instance("me");
-    me.subscribe(with_dead_letters()).await.close().await;
+    refusal(&me, with_dead_letters()).await;
     assert_dead_has(&harness, None, DAY);
     for update in [StreamUpdate::Encrypt("alias/dead".into()), StreamUpdate::RaiseRetention(DAY * 2)] {
         harness.kinesis.update_other("dead", &update).unwrap();
