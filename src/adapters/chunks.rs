@@ -142,8 +142,7 @@ impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct ChunksTimeout<S, T> {
-    // Declared first so that it is dropped first. A delivery that is dropped after its subscription is delivered again,
-    // even under `ack_on_drop`.
+    // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
     input: StepInput,
@@ -255,7 +254,7 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct TryChunksTimeout<S, T, E> {
-    // Declared first so that it is dropped before the items, which are then not acknowledged under `ack_on_drop`.
+    // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
     input: StepInput,

@@ -288,8 +288,9 @@ impl AckSet {
                     && range.hold.is_some_and(|hold| hold.record_id == obstacle.record_id)
             };
             let reach = range.shard.position_limit(range.last.0.generation(), is_own).ok()?;
-            let covered = if reach.blocker_for(range.last.0).is_some() { reach.last? } else { range.last.clone() };
-            Some(range.shard.offer_position(range.epoch, covered))
+            let covered = if reach.blocker_for(range.last.0).is_some() { reach.last } else { Some(range.last.clone()) };
+            range.shard.on_position_given(range.last.0, covered.as_ref().map(|covered| covered.0));
+            Some(range.shard.offer_position(range.epoch, covered?))
         };
         self.ranges.values().filter_map(position).collect()
     }

@@ -212,7 +212,7 @@ impl Acker {
     /// Acknowledges a delivery that was dropped under `ack_on_drop()`, subject to a later poll (A2).
     fn ack_dropped(&mut self) {
         let ShardHandle { state: shard, record_id, .. } = &self.delivered.handle;
-        if !shard.is_before_sink(*record_id, self.delivered.stage) {
+        if !shard.mark_dropped_before_sink(*record_id, self.delivered.stage) {
             return self.delivered.settle_dropped();
         }
         // The position of a sink passes any settled record, so this one stays unsettled, and frees only its key.

@@ -67,11 +67,16 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
     if scan_end == ScanEnd::LastRecord && last_given.is_some() {
         shard.on_exact_position_taken(record_id_of(last));
     }
-    let position = match batch.coverage(scan_end) {
-        PositionCoverage::LastRecord => Some(last.unchecked_position()),
-        PositionCoverage::LastScanned => last_scanned.map(|covered| shard.offer_position(last.epoch(), covered)),
-        PositionCoverage::Nothing => None,
+    let (covered, position) = match (batch.coverage(scan_end), last_scanned) {
+        (PositionCoverage::LastRecord, _) => (Some(record_id_of(last)), Some(last.unchecked_position())),
+        (PositionCoverage::LastScanned, Some(record)) => {
+            (Some(record.0), Some(shard.offer_position(last.epoch(), record)))
+        }
+        (PositionCoverage::LastScanned | PositionCoverage::Nothing, _) => (None, None),
     };
+    if !batch.is_in_order {
+        shard.on_position_given(record_id_of(last), covered);
+    }
     Some((last, position))
 }
 

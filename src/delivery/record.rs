@@ -267,7 +267,8 @@ impl<T> Delivery<T> {
     pub fn sink_position(&self) -> SinkPosition {
         // A single delivery has no other position to fall back on, so a wrong position can only be logged.
         let shard = &self.handle().state;
-        if self.bypasses_resequencer() && shard.on_position_taken(self.handle().record_id) {
+        let is_recorded = self.bypasses_resequencer() || shard.context.settings.acks_on_drop();
+        if is_recorded && shard.on_position_taken(self.handle().record_id) && self.bypasses_resequencer() {
             shard.context.warn_of_late_record(&shard.id);
         }
         self.unchecked_position()

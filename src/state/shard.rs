@@ -39,6 +39,7 @@ mod blockage;
 mod claim_conflict;
 mod consumer_side;
 mod counts;
+mod given_positions;
 mod inherited_acks;
 mod inner;
 mod lasting_sink_failure;

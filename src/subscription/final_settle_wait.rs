@@ -26,6 +26,12 @@ pub(super) enum ReadEndAction {
 }
 
 impl FinalSettleWait {
+    /// Returns since when each call has passed the same `unsettled`.
+    pub(super) fn unchanged_since(&mut self, unsettled: UnsettledSummary, now: Instant) -> Instant {
+        self.0.take_if(|(before, _)| *before != unsettled);
+        self.0.get_or_insert((unsettled, now)).1
+    }
+
     /// Decides whether a bounded read that has delivered all records should wait, flush or end. Waiting lets a nacked
     /// record be redelivered before the stream ends. A flush also makes later steps emit their unfinished batches and
     /// chunks.
@@ -33,8 +39,7 @@ impl FinalSettleWait {
     /// The read ends once all records are settled, or once `unsettled` has not changed for a timeout. The timeout is
     /// longer while a resequencer or a fold waits for a record, and `extra` is added to it.
     pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, extra: Duration, now: Instant) -> ReadEndAction {
-        self.0.take_if(|(before, _)| *before != unsettled);
-        let (_, since) = *self.0.get_or_insert((unsettled, now));
+        let since = self.unchanged_since(unsettled, now);
         let end = since + extra + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
         if unsettled.records == 0 || now >= end {
             ReadEndAction::End

@@ -282,6 +282,11 @@ impl Subscription {
         context.events.register(cx.waker());
         if !context.lifecycle.is_over() {
             poll_scope::request_flush(context);
+            if !yields_outcome && context.pipeline.due_drops.next_due().is_none() {
+                // The records may be in a long call, or in a buffer that is written only at the end of the stream.
+                let since = self.final_wait.unchanged_since(self.unsettled(), Instant::now());
+                return self.timer.poll(since + context.settings.drain_timeout / 4 * 3, cx).map(|()| None);
+            }
             if self.next_drops_at().is_some_and(|at| self.timer.poll(at, cx).is_ready()) {
                 cx.waker().wake_by_ref();
             }

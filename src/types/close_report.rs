@@ -56,6 +56,8 @@ pub struct CloseReport {
     /// The number of records in `left` that were dropped under `ack_on_drop()`, but not confirmed (A2).
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) unconfirmed_drops: u64,
+    /// Whether a custom sink has rows beyond its position, because a drop was not confirmed when it took the position.
+    pub(crate) has_position_behind_drop: bool,
 }
 
 /// Why a job has failed (B6).

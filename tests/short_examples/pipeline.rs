@@ -131,7 +131,7 @@ async fn map_retrying_and_the_writes_share_a_pool() {
 
 // A2, B17
 #[tokio::test(start_paused = true)]
-async fn under_ack_on_drop_only_the_first_lookup_that_ends_the_pipeline_acknowledges_its_record() {
+async fn under_ack_on_drop_a_lookup_that_ends_the_pipeline_does_not_acknowledge_its_record() {
     for (connections, slow_writes) in [(100, 0), (10, 0), (10, usize::MAX)] {
         let (quakes, verdicts) = backlog().stream(KinesisStream::reliable("quakes").ack_on_drop()).await;
         let client = Client { fails_from: 1_000, slow_writes, ..Client::new(connections) };
@@ -147,6 +147,6 @@ async fn under_ack_on_drop_only_the_first_lookup_that_ends_the_pipeline_acknowle
         let rows = client.rows();
         assert!(rows.len() > 1_000 - 64, "{}", rows.len());
         let is_lost = |record: &usize| verdicts.get(*record) == Verdict::Acked && !rows.contains(record);
-        assert_eq!((0..RECORDS).filter(is_lost).count(), 1);
+        assert_eq!((0..RECORDS).filter(is_lost).count(), 0);
     }
 }

@@ -28,8 +28,8 @@ use crate::{
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct BufferBy<S, T, F, Fut> {
-    // Declared first so that it is dropped first. The user's futures own their deliveries, and `ack_on_drop` would
-    // acknowledge these deliveries if they were dropped while the subscription is alive.
+    // Declared first so that it is dropped first. Once the subscription is gone, dropping the deliveries in the user's
+    // futures is no failure.
     #[pin]
     source: S,
     executor: KeyedExecutor<T, KeyedCall<Fut>>,

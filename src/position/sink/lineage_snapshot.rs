@@ -145,6 +145,15 @@ impl LineageSnapshot {
             || lineage.any(|shard| self.shard(shard).marks.settled_stamp.is_some())
     }
 
+    /// Returns a listed shard in which the consumer has read records, although no lease row shows a sink for it.
+    pub(crate) fn shard_read_without_sink(&self) -> Option<&ShardId> {
+        let has_read =
+            |shard: &ShardSnapshot| shard.is_listed && matches!(shard.checkpoint, Some(Checkpoint::After(_)));
+        let is_unmarked = |shard: &ShardSnapshot| shard.marks.settled_stamp.is_none();
+        let (id, _) = self.shards.iter().find(|(_, shard)| has_read(shard) && is_unmarked(shard))?;
+        (!self.has_had_sink(id)).then_some(id)
+    }
+
     /// Returns all descendants of `shard` in breadth-first order, each once, excluding `shard` itself.
     fn descendants<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a ShardId> {
         let (mut queue, mut seen) = (VecDeque::from([shard]), BTreeSet::from([shard]));

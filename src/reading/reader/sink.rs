@@ -183,6 +183,15 @@ impl ShardReader {
                 self.context.fail(refusal.clone());
                 return pending().await;
             }
+            // The other shard may open later, and would take a write to this one for proof that the sink is not new.
+            if start_context.initial_kind == InitialKind::Fixed
+                && !lineage.adopts_checkpoints
+                && let Some(other) = lineage.shard_read_without_sink()
+                && !calls.has_any_progress(lineage).await?
+            {
+                self.context.fail(unadopted_checkpoint_error(other));
+                return pending().await;
+            }
             if is_start_lost && sources.reposition().is_none() {
                 is_finished = calls
                     .query_until_decided(lineage, &mut responses, |responses| {

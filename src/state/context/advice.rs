@@ -26,6 +26,7 @@ pub(super) struct GivenAdvice {
     small_groups: AtomicBool,
     no_position: AtomicBool,
     late_record: AtomicBool,
+    position_behind_drop: AtomicBool,
     repeated_parts: AtomicBool,
     overtaken: AtomicBool,
     reserved_slot: AtomicBool,
@@ -141,6 +142,15 @@ impl SubscriptionContext {
                  or lend it to `take` with `by_ref()` (logged once)"
             );
         }
+    }
+
+    /// Warns, once per subscription, that the position of a batch stops before an unconfirmed drop (Z4).
+    pub(crate) fn warn_of_position_behind_drop(&self, shard: &ShardId) {
+        log_once!(
+            self.position_behind_drop => warn, %shard,
+            "a dropped record keeps the sink's position back, so a restart repeats the rows after it: that is expected \
+             after an error. If a filter drops records, use `filter_acking` (logged once)"
+        );
     }
 
     /// Warns, once per subscription, that the program polls the subscription after `handle` has closed it (B9).

@@ -37,10 +37,11 @@ impl SubscriptionContext {
         } else {
             (!report.unfinished.is_empty()).then_some(Shortfall::FailedRecord)
         };
+        let has_late_drops = report.unconfirmed_drops > 0 || report.has_position_behind_drop;
         let needs_ack = match report.shortfall {
             // The records that are still open can only be dropped later.
-            Some(Shortfall::Unsettled) => report.unconfirmed_drops > 0 || !report.open.is_empty(),
-            Some(Shortfall::FailedRecord) => report.unconfirmed_drops > 0,
+            Some(Shortfall::Unsettled) => has_late_drops || !report.open.is_empty(),
+            Some(Shortfall::FailedRecord) => has_late_drops,
             _ => false,
         };
         if needs_ack && self.settings.acks_on_drop() {

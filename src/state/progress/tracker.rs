@@ -211,6 +211,11 @@ impl Tracker {
         self.drops.confirm(now);
     }
 
+    /// Lets a drain wait longer for the poll that confirms the drops, because the program still works on records.
+    pub(crate) fn on_program_busy(&mut self, now: Instant) {
+        self.drops.on_program_busy(now);
+    }
+
     pub(crate) fn drops(&self) -> &UnconfirmedDrops {
         &self.drops
     }

@@ -29,6 +29,12 @@ struct Queue {
     confirmed_until: Option<Instant>,
 }
 
+impl Queue {
+    fn held_count(&self) -> usize {
+        self.drops.iter().filter(|(_, due)| matches!(due, DueDrop::Held(_))).count()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct DueDrops(Mutex<Queue>);
 
@@ -58,11 +64,19 @@ impl DueDrops {
         lock(&self.0).drops.front().map(|(at, _)| *at)
     }
 
+    pub(crate) fn last_due(&self) -> Option<Instant> {
+        lock(&self.0).drops.back().map(|(at, _)| *at)
+    }
+
+    /// Returns the number of held deliveries, whose records count as in flight.
+    pub(crate) fn held_count(&self) -> usize {
+        lock(&self.0).held_count()
+    }
+
     /// Leaves all drops unconfirmed, also later ones.
     pub(crate) fn abandon(&self) {
         let mut queue = lock(&self.0);
-        let drops = mem::take(&mut queue.drops);
-        let held = drops.iter().filter(|(_, due)| matches!(due, DueDrop::Held(_))).count();
+        let (held, drops) = (queue.held_count(), mem::take(&mut queue.drops));
         *queue.abandoned.get_or_insert(0) += held as u64;
         // A nack takes other locks.
         drop(queue);

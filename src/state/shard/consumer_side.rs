@@ -154,6 +154,15 @@ impl Shard {
         self.with_lock_and_wake(|inner| inner.tracker.confirm_drops(now));
     }
 
+    pub(crate) fn in_flight_count(&self) -> usize {
+        self.with_lock(|inner| inner.tracker.in_flight_count())
+    }
+
+    /// See [`Tracker::on_program_busy`](crate::state::progress::tracker::Tracker::on_program_busy).
+    pub(crate) fn on_program_busy(&self, now: Instant) {
+        self.with_lock(|inner| inner.tracker.on_program_busy(now));
+    }
+
     /// Adds `count` acks to the statistics, and marks the records as accepted by the sink. The tracker's copy serves
     /// the watchdog. The lease term's copy determines which position a `resume_from` sink must hold.
     #[inline]

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::{Acquire, Release};
 
 use crate::{
+    config::position_sink::PositionSink,
     state::{
         progress::{
             assignment::Assignment,
@@ -139,7 +140,7 @@ impl Shard {
         })
     }
 
-    /// Records that the user took the position of a record that has passed no resequencer.
+    /// Records that the user took the position of a single record.
     ///
     /// Returns `true` if the record was overtaken: it is still open, but the user has already taken the position of a
     /// later record and settled that record. The caller then logs that the record may be lost, because the sink's
@@ -163,14 +164,35 @@ impl Shard {
         });
     }
 
-    /// Returns whether a record at `stage` has yet to reach a sink that stores positions.
-    pub(crate) fn is_before_sink(&self, record_id: RecordId, stage: ResequenceStage) -> bool {
-        let newest_in_sink =
-            |inner: &mut ShardInner| inner.position_usage.last_position.max(inner.position_usage.last_exact_position);
-        self.context.settings.resumes_from_sink()
-            && stage < self.context.last_stage()
-            && !record_id.is_probe()
-            && self.with_lock(newest_in_sink) < Some(record_id)
+    /// Records a drop under `ack_on_drop()` of a delivery at `stage`, if it has yet to reach a sink that stores
+    /// positions. Returns `false` if it has reached the sink, or if there is none.
+    pub(crate) fn mark_dropped_before_sink(&self, record_id: RecordId, stage: ResequenceStage) -> bool {
+        if !self.context.settings.resumes_from_sink() || stage == ResequenceStage::SINK || record_id.is_probe() {
+            return false;
+        }
+        self.with_lock(|inner| {
+            let usage = &mut inner.position_usage;
+            if usage.given.covers(record_id, usage.last_position) {
+                return false;
+            }
+            usage.given.on_early_drop(record_id);
+            // The stage stays, so that no resequencer waits again. It only ceases to prove that a batch has the record.
+            inner.tracker.reset_stage(record_id, stage, false);
+            true
+        })
+    }
+
+    /// Records that a batch or an `AckSet` that ends at `last` got a position that covers the records up to `covered`,
+    /// without having waited for earlier records.
+    pub(crate) fn on_position_given(&self, last: RecordId, covered: Option<RecordId>) {
+        let is_behind_drop = |inner: &mut ShardInner| {
+            inner.position_usage.given.on_given(last, covered);
+            inner.position_usage.given.is_behind_drop()
+        };
+        let settings = &self.context.settings;
+        if settings.acks_on_drop() && settings.position_sink == PositionSink::User && self.with_lock(is_behind_drop) {
+            self.context.warn_of_position_behind_drop(&self.id);
+        }
     }
 
     pub(crate) fn last_exact_position(&self) -> Option<RecordId> {

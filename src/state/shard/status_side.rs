@@ -109,7 +109,9 @@ impl Shard {
             let left = tracker.unsettled_count() + inner.term.as_ref().map_or(0, |term| term.discarded);
             let drops = tracker.drops().records();
             report.left += left as u64 + drops;
-            let leaves_drop = drops > 0 || has_abandoned_drops && left > 0;
+            let is_behind_drop = inner.position_usage.given.is_behind_drop();
+            let leaves_drop = drops > 0 || has_abandoned_drops && left > 0 || is_behind_drop;
+            report.has_position_behind_drop |= is_behind_drop;
             report.unconfirmed_drops += drops;
             let is_done = tracker.is_drained() && left == 0 && inner.term.as_ref().is_none_or(LeaseTerm::is_exhausted);
             if self.context.settings.must_reach_stop && !is_done || leaves_failed_record || is_job && leaves_drop {

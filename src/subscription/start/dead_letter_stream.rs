@@ -101,11 +101,12 @@ async fn describe(
 ) -> Result<Option<StreamSummary>, KinesisError> {
     let max_record_kib = source.max_record_kib.filter(|kib| *kib > DEFAULT_RECORD_KIB);
     let create = context.settings.retries.create_dead_letter.map(|shards| StreamSize { shards, max_record_kib });
-    let cached = if is_required { None } else { Some(limiter.describe_cached(&*context.service, stream).await) };
-    // A mere existence check is not worth the quota for retrying a throttled call.
-    let is_existence_check = create.is_none() && max_record_kib.is_none() && source.kms_key.is_none();
+    // A cached description would repeat a refusal after the stream has been mended.
+    let is_fresh = is_required || max_record_kib.is_some() || source.kms_key.is_some();
+    let cached = if is_fresh { None } else { Some(limiter.describe_cached(&*context.service, stream).await) };
     let first = match cached {
-        Some(cached) if is_existence_check || !cached.is_throttled() => cached,
+        // A mere existence check is not worth the quota for retrying a throttled call.
+        Some(cached) if create.is_none() || !cached.is_throttled() => cached,
         _ => limiter.describe_queued(&*context.service, stream).await,
     };
     let failure = match wait_until_usable(context, limiter, stream, create, first).await {

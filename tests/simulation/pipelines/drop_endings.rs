@@ -10,12 +10,15 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    steps::{EACH_ONCE, Item, Items, index, items, run_for, split, to_end},
+    steps::{EACH_ONCE, Item, Items, Transactions, index, items, run_for, split, tally, to_end, write},
     targets::Target,
 };
 use crate::{
-    Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
-    simulation::model::harness::{CapturedLogs, Harness, millis, name, names, range, reliable, seconds, take, within},
+    Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt,
+    simulation::{
+        model::harness::{CapturedLogs, Harness, millis, name, names, range, reliable, seconds, take, within},
+        positions::exactly_once::sink::Sink,
+    },
     util::mutex::lock,
 };
 
@@ -78,7 +81,7 @@ const PROGRAMS: [Program; 7] = [
         records.forward(sink::unfold(table, write)).boxed()
     },
     |records, table| {
-        let chunks = crate::TryChunkStreamExt::try_chunks_timeout(records, 16, millis(300));
+        let chunks = records.try_chunks_timeout(16, millis(300));
         chunks.try_for_each_chunk(move |chunk| table.clone().write_all(chunk)).boxed()
     },
 ];
@@ -314,4 +317,117 @@ async fn a_filter_that_drops_before_a_sink_delays_it_by_a_second() {
         // `run` waits for 5 s at its end.
         assert!(harness.millis() < 8_000, "{kind}: {} ms", harness.millis());
     }
+}
+
+/// Writes chunks with their positions, which do not wait for earlier records as those of `process` do.
+async fn into_chunks(items: Items, kind: usize, sink: &Sink) -> Result<(), KinesisError> {
+    if kind == 0 {
+        return items.try_chunks_timeout(100, millis(500)).process_chunks(|chunk| write(sink, &chunk)).await;
+    }
+    let write = async |batch: Batch<String>| {
+        _ = write(sink, &batch).await;
+        Ok(())
+    };
+    let chunks = items.try_chunks_timeout(100, millis(500));
+    chunks.try_for_each_chunk(|chunk| write(Batch::from_iter(chunk))).await
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn no_position_of_a_chunk_passes_a_record_whose_lookup_has_failed_behind_a_resequencer() {
+    for (kind, is_by_shard) in [(0, true), (0, false), (1, true), (1, false)] {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 10);
+        for fails in [true, false] {
+            let look_up = move |item: Item| async move {
+                let fails = fails && item.payload() == "a6";
+                sleep(millis(if fails { 20 } else { 5 })).await;
+                if fails { Err(failure()) } else { Ok(item) }
+            };
+            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(dropping())).await;
+            let records = items(subscription.close_on(sleep(seconds(20))));
+            let found = if is_by_shard {
+                records.buffer_by_shard(8, look_up).boxed()
+            } else {
+                records.resequence().map_ok(look_up).try_buffer_unordered(8).boxed()
+            };
+            assert_eq!(to_end(into_chunks(found, kind, &sink)).await.is_err(), fails);
+            sleep(seconds(5)).await;
+        }
+        assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "{kind}, {is_by_shard}");
+    }
+}
+
+// A2, B6, Z4
+#[tokio::test(start_paused = true)]
+async fn a_job_fails_if_a_drop_keeps_the_last_position_of_its_chunks_back() {
+    for (kind, drops) in [(0, true), (0, false), (1, true), (1, false)] {
+        let (harness, sink, logs) = (Harness::new(&["a"]), Sink::default(), CapturedLogs::new());
+        harness.kinesis.put("a", 300);
+        let records = items(harness.instance("me").subscribe(sink.resumes(dropping().stop_at_tip())).await);
+        let keeps = |item: &Item| index(item) % 10 != 3;
+        let kept = if drops {
+            records.try_filter(move |item| ready(keeps(item))).boxed()
+        } else {
+            records.filter_acking(keeps).boxed()
+        };
+        let error = to_end(into_chunks(kept, kind, &sink)).await.err().map(|error| error.to_string());
+        assert_eq!(error.as_ref().map(|error| error.contains("`filter_acking`")), drops.then_some(true), "{error:?}");
+        assert_eq!(logs.with("keeps the sink's position back").len(), usize::from(drops), "{kind}");
+        assert_eq!(sink.rows().len(), 270);
+    }
+}
+
+// A2, A5, Z4
+#[tokio::test(start_paused = true)]
+async fn a_record_that_is_dropped_after_its_position_was_taken_holds_no_capacity() {
+    let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+    harness.kinesis.put("a", 100);
+    let stream = sink.resumes(dropping().max_in_flight(1).stop_at_tip());
+    let write = |item: Item| {
+        sink.write(&item.sink_position(), vec![(item.sink_position(), item.payload().clone())]).unwrap();
+        ready(Ok::<_, KinesisError>(()))
+    };
+    let written = items(harness.instance("me").subscribe(stream).await).buffer_by_shard(8, write);
+    to_end(written.try_collect::<()>()).await.unwrap();
+    assert_eq!(sink.rows().len(), 100);
+    assert!(harness.millis() < 3_000, "{} ms", harness.millis());
+}
+
+// A2, L9
+#[tokio::test(start_paused = true)]
+async fn a_close_waits_for_the_poll_that_follows_a_long_call_for_another_shard() {
+    let harness = Harness::new(&["a", "b"]);
+    harness.kinesis.put("a", 1);
+    harness.kinesis.put("b", 1);
+    let mut subscription = harness.instance("me").subscribe(dropping()).await.close_on(sleep(seconds(1)));
+    for _record in take(&mut subscription, 2).await {
+        sleep(seconds(5)).await;
+    }
+    assert!(to_end(subscription.next()).await.is_none());
+    assert!(harness.millis() < 12_000, "{} ms", harness.millis());
+    assert_eq!(left(&harness, reliable()).await.len(), 0);
+}
+
+// A2, L9
+#[tokio::test(start_paused = true)]
+async fn a_program_that_writes_at_the_end_of_the_stream_gets_a_quarter_of_the_drain() {
+    let harness = two_shards();
+    let mut subscription = harness.instance("me").subscribe(dropping()).await.close_on(sleep(seconds(5)));
+    let records: Vec<_> = to_end((&mut subscription).try_collect()).await.unwrap();
+    sleep(seconds(4)).await;
+    records.into_iter().for_each(crate::Delivery::ack);
+    assert!(subscription.close().await.is_clean());
+    assert_eq!(left(&harness, reliable()).await.len(), 0);
+}
+
+// A2, L9
+#[tokio::test(start_paused = true)]
+async fn a_close_does_not_wait_long_for_a_drop_before_a_sink_that_has_failed() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    harness.kinesis.put("a", 3);
+    let mut subscription = harness.instance("me").subscribe(table.resumes(dropping())).await;
+    drop(take(&mut subscription, 3).await);
+    subscription.close().await;
+    assert!(harness.millis() < 3_000, "{} ms", harness.millis());
 }

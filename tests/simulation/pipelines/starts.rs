@@ -521,6 +521,24 @@ async fn without_the_setting_a_sink_gets_no_record_again_unless_the_consumer_is_
 
 // Z1
 #[tokio::test(start_paused = true)]
+async fn without_the_setting_no_shard_is_written_before_the_one_that_has_a_checkpoint_is_opened() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a", "b"]);
+        harness.kinesis.put("b", 10);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        harness.kinesis.put("a", 3);
+        harness.steal("b", "old").await;
+        for _ in 0..2 {
+            target.serve(&harness, horizon(), || (), plain).await.unwrap_err();
+        }
+        assert_eq!(target.tally(&[]).await, EACH_ONCE, "{kind}");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
 async fn a_wiped_sink_is_filled_again_although_it_has_not_moved_the_checkpoint_of_every_shard() {
     for (kind, target) in Target::all().into_iter().enumerate() {
         let (harness, wiped) = (Harness::new(&["a", "b"]), target.backup());

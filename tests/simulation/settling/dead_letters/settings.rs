@@ -5,7 +5,7 @@ use tokio::time::{Duration, sleep, timeout};
 use super::with_dead_letters;
 use crate::{
     error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
-    kinesis::{StreamSize, StreamUpdate},
+    kinesis::{StreamSize, StreamUpdate, describe_limiter::DescribeLimiter},
     simulation::model::{
         harness::{Harness, Instance, millis, next, seconds},
         kinesis::Kinesis,
@@ -228,4 +228,17 @@ async fn a_key_and_a_retention_that_somebody_has_chosen_are_kept() {
     }
     let _subscription = me.subscribe(creating()).await;
     assert_dead_has(&harness, Some("alias/dead"), DAY * 2);
+}
+
+// L4
+#[tokio::test(start_paused = true)]
+async fn a_refusal_ends_as_soon_as_the_stream_is_encrypted() {
+    let harness = source(Some(KEY), DAY);
+    create_dead(&harness, None);
+    let (me, limiter) = (harness.instance("me"), DescribeLimiter::default());
+    let subscribe = || start::start_with(me.context(with_dead_letters()), &limiter, |_| {});
+    assert!(subscribe().await.is_err());
+    harness.kinesis.update_other("dead", &StreamUpdate::Encrypt(KEY.into())).unwrap();
+    sleep(seconds(30)).await;
+    assert!(subscribe().await.is_ok());
 }
