@@ -149,7 +149,9 @@ impl LineageSnapshot {
     pub(crate) fn shard_read_without_sink(&self) -> Option<&ShardId> {
         let has_read =
             |shard: &ShardSnapshot| shard.is_listed && matches!(shard.checkpoint, Some(Checkpoint::After(_)));
-        let is_unmarked = |shard: &ShardSnapshot| shard.marks.settled_stamp.is_none();
+        // A seek sets a checkpoint before the sink has a position.
+        let is_unmarked =
+            |shard: &ShardSnapshot| shard.marks.settled_stamp.is_none() && shard.marks.reposition.is_none();
         let (id, _) = self.shards.iter().find(|(_, shard)| has_read(shard) && is_unmarked(shard))?;
         (!self.has_had_sink(id)).then_some(id)
     }
