@@ -312,7 +312,10 @@ impl<'a> AncestorWalk<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::position::{Position, sink::progress::SinkProgress};
+    use crate::{
+        position::{Position, marks::RepositionMark, sink::progress::SinkProgress},
+        types::id::SequenceNumber,
+    };
 
     /// The shards are written as `b<a`, and those with `=end` have that checkpoint. The sink has `a:position`, `a:end`,
     /// `a:began` or `a:claimed`. Returns what the leaf `z` finds, and the shards that the sink was asked about.
@@ -348,6 +351,32 @@ mod tests {
             let marks = [has("began").then_some("began/1 7"), has("end").then_some("end/1 1.5 -")];
             let progress = SinkProgress::parse(position, &marks.map(Option::unwrap_or_default).join("; "));
             answers.shards.insert(shard.clone(), SinkClaim { epoch: Some(has("").into()), progress });
+        }
+    }
+
+    // Z1
+    #[test]
+    fn a_shard_was_read_without_a_sink_if_its_row_has_a_record_and_no_mark_of_a_sink() {
+        let after = Checkpoint::After(SequenceNumber::from("9").into());
+        let opened = Marks { settled_stamp: Some(PositionOrder::NONE), ..Marks::default() };
+        let seek = RepositionMark { effective_from: PositionOrder::NONE, target: after.clone() };
+        let table = [
+            (true, after.clone(), Marks::default(), true),
+            (false, after.clone(), Marks::default(), false),
+            (true, Checkpoint::Since(0), Marks::default(), false),
+            (true, after.clone(), opened, false),
+            (true, after, Marks { reposition: Some(seek), ..Marks::default() }, false),
+        ];
+        for (is_listed, checkpoint, marks, expected) in table {
+            let shard = ShardSnapshot { is_listed, checkpoint: Some(checkpoint), marks, ..ShardSnapshot::default() };
+            let lineage = LineageSnapshot {
+                shards: [("a".into(), shard)].into(),
+                start: ResolvedStart::new(Position::Horizon, false, 90),
+                stream_created: None,
+                adopts_checkpoints: false,
+                is_built_in_sink: false,
+            };
+            assert_eq!(lineage.shard_read_without_sink().is_some(), expected, "{lineage:?}");
         }
     }
 
