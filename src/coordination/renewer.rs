@@ -209,7 +209,9 @@ impl LeaseRenewer {
         }
         let shards = self.shards.all();
         if shards.iter().map(|shard| shard.in_flight_count()).sum::<usize>() > drops.held_count() {
-            shards.iter().for_each(|shard| shard.on_program_busy(now));
+            for shard in &shards {
+                shard.on_program_busy(now);
+            }
         } else if !self.context.lifecycle.is_running()
             && drops.last_due().is_some_and(|due_at| due_at + DROP_CONFIRMATION_DELAY <= now)
         {

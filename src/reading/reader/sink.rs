@@ -177,21 +177,7 @@ impl ShardReader {
                 .await?;
             start_context.lineage_start = ancestors.lineage_start;
             self.check_name_or_arn_switch(calls, lineage, &responses).await?;
-            if let Some(refusal) = self.context.job.expired_start.get()
-                && !calls.has_any_progress(lineage).await?
-            {
-                self.context.fail(refusal.clone());
-                return pending().await;
-            }
-            // The other shard may open later, and would take a write to this one for proof that the sink is not new.
-            if start_context.initial_kind == InitialKind::Fixed
-                && !lineage.adopts_checkpoints
-                && let Some(other) = lineage.shard_read_without_sink()
-                && !calls.has_any_progress(lineage).await?
-            {
-                self.context.fail(unadopted_checkpoint_error(other));
-                return pending().await;
-            }
+            self.check_empty_sink(calls, lineage, start_context.initial_kind).await?;
             if is_start_lost && sources.reposition().is_none() {
                 is_finished = calls
                     .query_until_decided(lineage, &mut responses, |responses| {
@@ -246,6 +232,27 @@ impl ShardReader {
         let error = KinesisError::ShardGone { stream: Arc::clone(&self.context.stream), shard };
         tracing::error!(error = %ErrorChain(&error), "a shard is gone");
         self.shard.report(error);
+    }
+
+    /// Fails the subscription if the sink has no progress at all, and must not begin at the initial position: because
+    /// that has expired for a job, or because the consumer has read a shard without the sink. In these cases the future
+    /// never completes.
+    async fn check_empty_sink(
+        &self,
+        calls: &SinkCalls,
+        lineage: &LineageSnapshot,
+        initial_kind: InitialKind,
+    ) -> Result<(), SinkError> {
+        // That shard may open after this one, and would take a write to this one for proof that the sink is not new.
+        let starts_over = initial_kind == InitialKind::Fixed && !lineage.adopts_checkpoints;
+        let unadopted = || lineage.shard_read_without_sink().filter(|_| starts_over).map(unadopted_checkpoint_error);
+        if let Some(refusal) = self.context.job.expired_start.get().cloned().or_else(unadopted)
+            && !calls.has_any_progress(lineage).await?
+        {
+            self.context.fail(refusal);
+            return pending().await;
+        }
+        Ok(())
     }
 
     /// Fails the subscription if the consumer has switched between the name and the ARN of its stream, because the sink
