@@ -26,12 +26,11 @@ pub(crate) struct SinkInputGate<T> {
 }
 
 impl<T> SinkInputGate<T> {
-    pub(crate) fn new() -> Self {
-        Self {
-            waiting: BTreeMap::new(),
-            received_while_full: 0,
-            input: StepInput::new(StepRole::Worker).reporting_outcome(),
-        }
+    /// Creates the gate for a source that yields at most `max_items`, if that is known.
+    pub(crate) fn new(max_items: Option<usize>) -> Self {
+        let mut input = StepInput::new(StepRole::Worker).reporting_outcome();
+        input.set_length(max_items);
+        Self { waiting: BTreeMap::new(), received_while_full: 0, input }
     }
 
     /// Polls for the archive's next item from a shard that is not stopped, and buffers the items of stopped shards.

@@ -126,6 +126,7 @@ impl Archive {
         // Passes a shard of each new subscription from `admit` to the gate's `StepInput`. `admit` runs while the gate
         // is locked for polling, and the resequencer may hold the item itself for a long time.
         let new_source = Mutex::new(None);
+        let max_items = items.size_hint().1;
         // End the input at the first error, but keep the subscription alive until the commits are done.
         let items = items.scan((), |(), item| {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
@@ -133,7 +134,7 @@ impl Archive {
         });
         let mut input = {
             let mut items = pin!(Resequence::new(items, true));
-            let gate = Mutex::new(SinkInputGate::new());
+            let gate = Mutex::new(SinkInputGate::new(max_items));
             let queued = QueuedCommits::default();
             let items = stream::poll_fn(|cx| {
                 queued.register(cx);

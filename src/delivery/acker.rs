@@ -211,8 +211,12 @@ impl Acker {
 
     /// Acknowledges a delivery that was dropped under `ack_on_drop()`, subject to a later poll (A2).
     fn ack_dropped(&mut self) {
+        if *self.delivered.is_unwritten.get_mut() {
+            return self.nack_dropped(false);
+        }
+        let is_in_sink_batch = *self.delivered.is_in_sink_batch.get_mut();
         let ShardHandle { state: shard, record_id, .. } = &self.delivered.handle;
-        if !shard.mark_dropped_before_sink(*record_id, self.delivered.stage) {
+        if is_in_sink_batch || !shard.mark_dropped_before_sink(*record_id, self.delivered.stage) {
             return self.delivered.settle_dropped();
         }
         // The position of a sink passes any settled record, so this one stays unsettled, and frees only its key.

@@ -6,7 +6,10 @@
 use std::{
     mem,
     ops::Deref,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use tokio::time::{Duration, Instant};
@@ -56,6 +59,10 @@ pub(super) struct DeliveredRecord {
     pub(super) is_shuffled: bool,
     /// Whether halving has singled the record out in its last failed call (A8).
     pub(super) has_failed_alone: bool,
+    /// Whether the position of a batch with this delivery was requested, which shows that a sink has the delivery.
+    pub(super) is_in_sink_batch: AtomicBool,
+    /// Whether that batch got no position, and the sink has not looked at its deliveries, so it cannot have this one.
+    pub(super) is_unwritten: AtomicBool,
     pub(super) backoff_kind: BackoffKind,
     /// Whether the next nack of this delivery is a failure of the record alone or of its whole batch.
     pub(super) failure_scope: FailureScope,
@@ -135,6 +142,8 @@ impl DeliveredRecord {
             is_regrouped: false,
             is_shuffled: false,
             has_failed_alone: false,
+            is_in_sink_batch: AtomicBool::new(false),
+            is_unwritten: AtomicBool::new(false),
             backoff_kind: BackoffKind::Fixed,
             failure_scope: FailureScope::Record,
             group: None,

@@ -1,7 +1,7 @@
 //! Computes the positions that a sink may store together with a group of deliveries (Z4). This module gathers the
 //! facts, and [`coverage`](crate::position::sink::coverage) makes the decisions.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
 use crate::{
     config::position_sink::PositionSink,
@@ -75,6 +75,9 @@ fn position_for_lease<T>(mut deliveries: Vec<&Delivery<T>>) -> Option<(&Delivery
         (PositionCoverage::LastScanned | PositionCoverage::Nothing, _) => (None, None),
     };
     if !batch.is_in_order {
+        for delivery in &deliveries {
+            delivery.acker.delivered.is_in_sink_batch.store(true, Relaxed);
+        }
         shard.on_position_given(record_id_of(last), covered);
     }
     Some((last, position))

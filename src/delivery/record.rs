@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, SystemTime},
 };
 
@@ -272,6 +272,11 @@ impl<T> Delivery<T> {
             shard.context.warn_of_late_record(&shard.id);
         }
         self.unchecked_position()
+    }
+
+    /// Sets whether the sink cannot have written this delivery, so that dropping it must not acknowledge it (Z4).
+    pub(crate) fn set_unwritten(&self, is_unwritten: bool) {
+        self.acker.delivered.is_unwritten.store(is_unwritten, Relaxed);
     }
 
     /// Returns `true` if the user stores positions in a sink, but this delivery has not passed a resequencer.

@@ -136,8 +136,23 @@ impl<T> Batch<T> {
     /// Returns the deliveries. The deliveries of each shard are in order, except that redeliveries appear where they
     /// arrived.
     pub fn deliveries(&self) -> &[Delivery<T>] {
-        self.was_read.store(true, Relaxed);
+        self.mark_read();
         &self.deliveries
+    }
+
+    fn mark_read(&self) {
+        if !self.was_read.load(Relaxed) {
+            self.was_read.store(true, Relaxed);
+            self.update_unwritten();
+        }
+    }
+
+    /// Gives the deliveries the condition of [`check_before_ack`](Self::check_before_ack), for the case of a drop.
+    fn update_unwritten(&self) {
+        if self.lacks_position.load(Relaxed) {
+            let is_unwritten = !self.was_read.load(Relaxed);
+            self.deliveries.iter().for_each(|delivery| delivery.set_unwritten(is_unwritten));
+        }
     }
 
     /// Returns an iterator over the deliveries.
@@ -167,7 +182,8 @@ impl<T> Batch<T> {
     ///
     /// The position may therefore be missing, or lie before some rows of this batch, which a restart then repeats.
     /// **Write the rows even then.** If you acknowledge such a batch without having accessed its deliveries, they are
-    /// nacked and the subscription ends with [`KinesisError::Invalid`].
+    /// nacked and the subscription ends with [`KinesisError::Invalid`]. If you drop it instead, they are redelivered,
+    /// even under [`ack_on_drop`](crate::KinesisStream::ack_on_drop).
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {
@@ -179,7 +195,9 @@ impl<T> Batch<T> {
             }
             position
         });
-        found.collect()
+        let found = found.collect();
+        self.update_unwritten();
+        found
     }
 
     /// Returns the deliveries that are not yet in a sink whose position is `stored`.
@@ -260,7 +278,10 @@ impl<T> Batch<T> {
     /// more than `n` deliveries.
     pub fn split_off(&mut self, n: usize) -> Self {
         let n = n.min(self.len());
-        Self::from_deliveries(self.deliveries.split_off(n))
+        let rest = self.deliveries.split_off(n);
+        // The new batch knows of no missing position, so reading it would not clear this.
+        rest.iter().for_each(|delivery| delivery.set_unwritten(false));
+        Self::from_deliveries(rest)
     }
 
     /// Settles all deliveries, with one checkpoint write for each shard. Returns once the lease store holds the
@@ -427,6 +448,7 @@ impl<T> IntoIterator for Batch<T> {
     type IntoIter = vec::IntoIter<Delivery<T>>;
 
     fn into_iter(self) -> Self::IntoIter {
+        self.mark_read();
         self.deliveries.into_iter()
     }
 }

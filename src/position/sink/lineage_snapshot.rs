@@ -147,8 +147,9 @@ impl LineageSnapshot {
 
     /// Returns a listed shard in which the consumer has read records, although no lease row shows a sink for it.
     pub(crate) fn shard_read_without_sink(&self) -> Option<&ShardId> {
-        let has_read =
-            |shard: &ShardSnapshot| shard.is_listed && matches!(shard.checkpoint, Some(Checkpoint::After(_)));
+        let has_read = |shard: &ShardSnapshot| {
+            shard.is_listed && matches!(shard.checkpoint, Some(Checkpoint::After(_) | Checkpoint::ShardEnd))
+        };
         // A seek sets a checkpoint before the sink has a position.
         let is_unmarked =
             |shard: &ShardSnapshot| shard.marks.settled_stamp.is_none() && shard.marks.reposition.is_none();
@@ -362,6 +363,7 @@ mod tests {
         let seek = RepositionMark { effective_from: PositionOrder::NONE, target: after.clone() };
         let table = [
             (true, after.clone(), Marks::default(), true),
+            (true, Checkpoint::ShardEnd, Marks::default(), true),
             (false, after.clone(), Marks::default(), false),
             (true, Checkpoint::Since(0), Marks::default(), false),
             (true, after.clone(), opened, false),

@@ -38,6 +38,8 @@ pub(crate) struct PipelineState {
     pub(crate) due_drops: DueDrops,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
+    /// Whether the pipeline contains a step that collects chunks.
+    pub(crate) has_chunks: AtomicBool,
     /// Whether the pipeline contains a `split_each`.
     pub(crate) has_split_each: AtomicBool,
     /// Whether any record has been inserted into an `AckSet`, by a fold or by the user.

@@ -9,7 +9,7 @@ pub(super) struct GivenPositions {
     requested: Option<RecordId>,
     /// The newest record that one of these positions has covered.
     covered: Option<RecordId>,
-    /// The newest record that was dropped before a position had covered it.
+    /// The newest record that was dropped before it had reached the sink.
     early_drop: Option<RecordId>,
 }
 
@@ -23,10 +23,8 @@ impl GivenPositions {
         self.early_drop = self.early_drop.max(Some(record_id));
     }
 
-    /// Returns whether the sink was given a position that covers the record. `of_delivery` is the newest record whose
-    /// own position was taken. It counts only for a sink without batches, because a batch may put that in each row.
-    pub(super) fn covers(&self, record_id: RecordId, of_delivery: Option<RecordId>) -> bool {
-        Some(record_id) <= if self.requested.is_some() { self.covered } else { of_delivery }
+    pub(super) fn is_requested(&self) -> bool {
+        self.requested.is_some()
     }
 
     /// Returns whether the sink has rows beyond its position, and a dropped record lies beyond it too.
@@ -45,14 +43,13 @@ mod tests {
     #[test]
     fn a_position_is_behind_a_drop_until_a_later_one_covers_the_rows() {
         let (mut given, id) = (GivenPositions::default(), |offset| RecordId::new(1, offset));
-        assert!(given.covers(id(3), Some(id(3))) && !given.covers(id(3), Some(id(2))));
         given.on_given(id(2), Some(id(1)));
         assert!(!given.is_behind_drop());
         given.on_early_drop(id(3));
-        // The last record of a batch, its position, whether that covers record 3, and whether it is behind the drop.
-        for (last, position, covers, is_behind) in [(2, 2, false, false), (5, 2, false, true), (7, 7, true, false)] {
+        // The last record of a batch, its position, and whether that is behind the drop.
+        for (last, position, is_behind) in [(2, 2, false), (5, 2, true), (7, 7, false)] {
             given.on_given(id(last), Some(id(position)));
-            assert_eq!((given.covers(id(3), Some(id(last))), given.is_behind_drop()), (covers, is_behind), "{last}");
+            assert_eq!(given.is_behind_drop(), is_behind, "{last}");
         }
     }
 }

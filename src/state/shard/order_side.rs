@@ -1,6 +1,6 @@
 //! The `Shard` methods for the adapters that put a shard's records in order, or that store its position (A12, Z4).
 
-use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use crate::{
     config::position_sink::PositionSink,
@@ -170,9 +170,13 @@ impl Shard {
         if !self.context.settings.resumes_from_sink() || stage == ResequenceStage::SINK || record_id.is_probe() {
             return false;
         }
+        let pipeline = &self.context.pipeline;
+        let is_last_step = stage >= pipeline.reached_stage() && !pipeline.has_chunks.load(Relaxed);
         self.with_lock(|inner| {
             let usage = &mut inner.position_usage;
-            if usage.given.covers(record_id, usage.last_position) {
+            // Only a sink that writes single records stores their own positions. Before any other, a step may read one
+            // to put it in a row.
+            if is_last_step && !usage.given.is_requested() && Some(record_id) <= usage.last_position {
                 return false;
             }
             usage.given.on_early_drop(record_id);

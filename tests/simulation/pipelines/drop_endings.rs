@@ -10,8 +10,8 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    steps::{EACH_ONCE, Item, Items, Transactions, index, items, run_for, split, tally, to_end, write},
-    targets::Target,
+    steps::{EACH_ONCE, Item, Items, Transactions, index, items, look_up, run_for, split, tally, to_end, write},
+    targets::{Target, plain},
 };
 use crate::{
     Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt,
@@ -328,6 +328,9 @@ async fn into_chunks(items: Items, kind: usize, sink: &Sink) -> Result<(), Kines
         _ = write(sink, &batch).await;
         Ok(())
     };
+    if kind == 2 {
+        return items.batches(100)?.try_for_each(write).await;
+    }
     let chunks = items.try_chunks_timeout(100, millis(500));
     chunks.try_for_each_chunk(|chunk| write(Batch::from_iter(chunk))).await
 }
@@ -356,6 +359,149 @@ async fn no_position_of_a_chunk_passes_a_record_whose_lookup_has_failed_behind_a
         }
         assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "{kind}, {is_by_shard}");
     }
+}
+
+/// Looks the items up in any order. A lookup that `fails` takes longer than the others.
+fn failing_lookup(items: Items, fails: impl Fn(&Item) -> bool + Send + 'static) -> Items {
+    let look_up = move |item| {
+        let fails = fails(&item);
+        sleep(millis(if fails { 200 } else { 5 })).map(move |()| if fails { Err(failure()) } else { Ok(item) })
+    };
+    items.map_ok(look_up).try_buffer_unordered(64).boxed()
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn the_position_of_a_failed_write_does_not_cover_a_drop_in_the_retry() {
+    let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+    harness.kinesis.put("a", 10);
+    let subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+    let found = failing_lookup(items(subscription), |item| item.payload() == "a3" && item.attempt() > 1);
+    let write_retry = |chunk: Vec<Item>| {
+        let is_retry = chunk[0].attempt() > 1;
+        let batch = Batch::from_iter(chunk);
+        if is_retry {
+            drop(write(&sink, &batch));
+        } else {
+            assert_eq!(batch.sink_positions().len(), 1);
+            batch.nack();
+        }
+        ready(Ok::<_, KinesisError>(()))
+    };
+    to_end(found.try_chunks_timeout(100, millis(500)).try_for_each_chunk(write_retry)).await.unwrap_err();
+    assert_eq!(sink.rows().len(), 9);
+    sleep(seconds(5)).await;
+    let subscription = harness.instance("next").subscribe(sink.resumes(dropping().stop_at_tip())).await;
+    to_end(into_chunks(items(subscription), 1, &sink)).await.unwrap();
+    assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0);
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn a_lookup_that_reads_the_position_of_its_record_is_not_taken_for_the_sink() {
+    let reading = |items: Items| {
+        failing_lookup(items.resequence().boxed(), |item| {
+            _ = item.sink_position();
+            item.payload() == "a3"
+        })
+    };
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        target.serve(&harness, dropping(), || (), reading).await.unwrap_err();
+        target.serve(&harness, dropping(), || (), plain).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
+    }
+    for kind in 0..3 {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 10);
+        for fails in [true, false] {
+            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(dropping())).await;
+            let records = items(subscription.close_on(sleep(seconds(20))));
+            let found = if fails { reading(records) } else { records };
+            assert_eq!(to_end(into_chunks(found, kind, &sink)).await.is_err(), fails);
+            sleep(seconds(5)).await;
+        }
+        assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "chunks of kind {kind}");
+    }
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn rows_that_are_written_beyond_their_position_do_not_keep_the_next_position_back() {
+    for (kind, has_parts) in [(1, true), (1, false), (2, true)] {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 1_000);
+        for owner in ["me", "next"] {
+            let records = items(harness.instance(owner).subscribe(sink.resumes(dropping().stop_at_tip())).await);
+            let takes = |item: &Item| millis(if index(item).is_multiple_of(7) { 30 } else { 1 });
+            let rows = if has_parts { split(records, 3) } else { look_up(records, 64, takes) };
+            to_end(into_chunks(rows, kind, &sink)).await.unwrap();
+            sleep(seconds(5)).await;
+        }
+        assert_eq!(sink.rows().len(), if has_parts { 3_000 } else { 1_000 }, "{kind}");
+    }
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn a_batch_without_a_position_is_acknowledged_by_a_drop_only_if_it_was_read() {
+    let endings: [(fn(Batch), usize); 3] = [
+        (drop, 2),
+        (|batch| assert_eq!(batch.payloads().count(), 2), 0),
+        (|batch| batch.into_iter().for_each(drop), 0),
+    ];
+    for (end, redelivered) in endings {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 3);
+        let mut subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+        let mut first = take(&mut subscription, 3).await;
+        let batch = Batch::from_iter(first.split_off(1));
+        assert!(batch.sink_positions().is_empty());
+        end(batch);
+        assert_eq!(within(&mut subscription, seconds(10)).await.len(), redelivered);
+    }
+}
+
+// A2, B6
+#[tokio::test(start_paused = true)]
+async fn a_sink_after_take_fails_if_a_drop_keeps_its_rows_back() {
+    for drops in [true, false] {
+        for (kind, target) in Target::all().into_iter().enumerate() {
+            let harness = Harness::new(&["a"]);
+            harness.kinesis.put("a", 100);
+            let keeps = |item: &Item| index(item).is_multiple_of(2);
+            let first_five = |records| match items(records) {
+                records if drops => records.try_filter(move |item| ready(keeps(item))).take(5).boxed(),
+                records => records.filter_acking(keeps).take(5).boxed(),
+            };
+            let written = to_end(target.run(&harness, dropping(), first_five)).await;
+            let lost = target.tally(&[range("a", 0..10).into_iter().step_by(2).collect()]).await.lost;
+            assert_eq!((written.is_err(), lost > 0), (drops, drops), "{kind}: {written:?}");
+        }
+    }
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn no_record_of_a_shard_is_written_after_a_failed_write_of_the_one_before() {
+    let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+    harness.kinesis.put("a", 10);
+    let write = |item: Item| {
+        let sink = &sink;
+        async move {
+            let position = item.sink_position();
+            if item.payload() == "a3" {
+                sleep(millis(20)).await;
+                return Err(failure());
+            }
+            sink.write(&position, vec![(position.clone(), item.payload().clone())]).unwrap();
+            Ok(())
+        }
+    };
+    let subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+    to_end(items(subscription).buffer_by_shard(8, write).try_collect::<()>()).await.unwrap_err();
+    assert_eq!(sink.rows(), range("a", 0..3));
 }
 
 // A2, B6, Z4

@@ -493,6 +493,24 @@ async fn a_start_without_the_setting_is_refused_and_leaves_the_checkpoints_to_ad
 
 // Z1
 #[tokio::test(start_paused = true)]
+async fn a_start_without_the_setting_is_refused_although_only_an_ended_shard_was_read() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a", "b"]);
+        harness.kinesis.put("b", 3);
+        harness.kinesis.split("b", ["c", "d"]);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        harness.kinesis.put("a", 3);
+        for stream in [horizon().max_leases(1), horizon()] {
+            let error = target.serve(&harness, stream, || (), plain).await.unwrap_err().to_string();
+            assert!(error.contains("`adopt_checkpoints()`"), "{kind}: {error}");
+        }
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
 async fn the_setting_warns_if_the_consumer_has_no_checkpoints() {
     for (kind, target) in Target::all().into_iter().enumerate() {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
