@@ -280,7 +280,9 @@ impl<T> Batch<T> {
         let n = n.min(self.len());
         let rest = self.deliveries.split_off(n);
         // The new batch knows of no missing position, so reading it would not clear this.
-        rest.iter().for_each(|delivery| delivery.set_unwritten(false));
+        for delivery in &rest {
+            delivery.set_unwritten(false);
+        }
         Self::from_deliveries(rest)
     }
 
