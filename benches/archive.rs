@@ -158,7 +158,7 @@ async fn archive(records: &[Bytes], files: Files<LogEvent, impl Encoder<LogEvent
     let (records, verdicts) = testing::subscription(records).stream(archive.resume(unpaced)).await;
     // The read itself would end only with its next listing.
     let events = records.split_each(payload::cloudwatch_logs).take(count);
-    let (cost, ()) = Cost::of(async { Ok(archive.write(events, files).await?) }).await?;
+    let (cost, ()) = Cost::of(async { Ok(Box::pin(archive.write(events, files)).await?) }).await?;
     if verdicts.all().iter().any(|verdict| *verdict != testing::Verdict::Acked) {
         return Err("the archive has not committed every record".into());
     }
