@@ -21,10 +21,15 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 
-use crate::{error::service::StoreError, position::Checkpoint, types::id::ShardId};
+use crate::{
+    error::service::StoreError,
+    position::Checkpoint,
+    types::{crash_loop::CrashLoop, id::ShardId},
+};
 
 #[cfg(any(test, feature = "contract"))]
 pub(crate) mod contract;
+mod crash_mark;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 #[cfg(feature = "embedded")]
@@ -50,6 +55,7 @@ pub(crate) use self::embedded::fuzz_row as fuzz_embedded_row;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresLeaseStore;
 pub(crate) use self::{
+    crash_mark::{CrashMark, RecordDigest},
     endpoints::Endpoints,
     memory::InMemory,
     origin::StreamOrigin,
@@ -459,6 +465,13 @@ impl Lease {
     #[must_use]
     pub fn quiet_until(&self) -> Option<i64> {
         marks(self).quiet_until
+    }
+
+    /// Returns how often the consumer has ended in this shard without progress, or `None` if the row records no such
+    /// end. See [`CrashLoop`].
+    #[must_use]
+    pub fn crash_loop(&self) -> Option<CrashLoop> {
+        CrashMark::of_row(self).map(|mark| mark.state).filter(|state| state.leases > 0)
     }
 
     /// Returns whether the shard has been read to its end.

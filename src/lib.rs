@@ -326,6 +326,7 @@ pub use crate::{
     types::{
         close_report::{CloseReport, OpenShard, PeerShard, ReadShard},
         commit::Commit,
+        crash_loop::CrashLoop,
         extended_sequence_number::ExtendedSequenceNumber,
         id::{SequenceNumber, ShardId},
         record::{Headers, Record},

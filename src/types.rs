@@ -8,12 +8,14 @@
 //! - `sink_position`: the position that a sink stores together with its rows.
 //! - `commit`: the result of a commit.
 //! - `close_report`: the work that a closed subscription left unfinished.
+//! - `crash_loop`: how often a program has ended in a shard without progress.
 //!
 //! These types are plain data with accessors: they read no clock and do no I/O. Every folder except `util` may use
 //! them. Most of them are public, and are re-exported from the crate root. Read `id` first.
 
 pub(crate) mod close_report;
 pub(crate) mod commit;
+pub(crate) mod crash_loop;
 pub(crate) mod dead_letter;
 pub(crate) mod extended_sequence_number;
 pub(crate) mod id;

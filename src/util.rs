@@ -25,6 +25,7 @@ pub(crate) mod backoff;
 pub(crate) mod circuit;
 pub(crate) mod clock;
 pub(crate) mod coop_snapshot;
+pub(crate) mod digest;
 pub(crate) mod mutex;
 pub(crate) mod pool_wait;
 pub(crate) mod redacted;

@@ -52,6 +52,9 @@ pub(crate) async fn run(options: &LeasesOptions, access: &Access, json: bool) ->
     let (shown, ended): (Vec<_>, Vec<_>) = rows.iter().partition(|row| options.all || row.state != State::Ended);
     output::print_table(table(&shown))?;
     for row in &shown {
+        if let Some(state) = row.crash_loop {
+            output::print_line(&format!("{}: {state}", row.shard))?;
+        }
         if let Some(error) = &row.error {
             output::print_line(&format!("{}: {error}", row.shard))?;
         }

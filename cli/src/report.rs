@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use comfy_table::Color;
-use kinesis_stream::{Checkpoint, Lease, Leases, ShardId};
+use kinesis_stream::{Checkpoint, CrashLoop, Lease, Leases, ShardId};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -88,6 +88,9 @@ pub(crate) struct ShardRow {
     pub(crate) lag: Option<Duration>,
     /// Whether the reads found neither a record nor the tip, so that the true lag may be lower.
     pub(crate) lag_is_upper_bound: bool,
+    /// How often the consumer has ended in this shard without progress, serialized as a sentence.
+    #[serde(serialize_with = "text", skip_serializing_if = "Option::is_none")]
+    pub(crate) crash_loop: Option<CrashLoop>,
     /// Why the lease row could not be parsed or the lag could not be measured.
     pub(crate) error: Option<String>,
 }
@@ -98,8 +101,8 @@ fn seconds<S: serde::Serializer>(duration: &Option<Duration>, serializer: S) -> 
 }
 
 #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
-fn text<S: serde::Serializer>(checkpoint: &Option<Checkpoint>, serializer: S) -> Result<S::Ok, S::Error> {
-    checkpoint.as_ref().map(ToString::to_string).serialize(serializer)
+fn text<S: serde::Serializer>(value: &Option<impl ToString>, serializer: S) -> Result<S::Ok, S::Error> {
+    value.as_ref().map(ToString::to_string).serialize(serializer)
 }
 
 impl ShardRow {
@@ -117,6 +120,7 @@ impl ShardRow {
             age: None,
             lag: None,
             lag_is_upper_bound: false,
+            crash_loop: None,
             error: None,
         }
     }
@@ -136,6 +140,7 @@ impl ShardRow {
             epoch: Some(lease.epoch),
             weight: lease.weight,
             checkpoint: lease.checkpoint.clone(),
+            crash_loop: lease.crash_loop(),
             ..Self::new(lease.key.shard.clone(), state)
         }
     }

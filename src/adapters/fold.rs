@@ -164,7 +164,7 @@ impl<A> FoldState<A> {
             return panicked.nack(probe);
         }
         probe.enter_fold(false);
-        probe.skip();
+        probe.stop_probe();
     }
 
     /// Seals the folds that are due, closes the sealed folds that are complete, and sets the time of the next check.

@@ -208,6 +208,19 @@ pub(crate) const CLOSE_MARGIN: Duration = Duration::from_millis(4_500);
 /// The time after the drain from which the final writes of all shards are sent concurrently, without a limit.
 pub(crate) const FINAL_WRITES_DELAY: Duration = Duration::from_secs(2);
 
+// Records that end the program (A18)
+
+/// How long a lease searches for such a record, and waits for a failing one among the suspects.
+pub(crate) const CRASH_SEARCH_LIMIT: Duration = Duration::from_mins(2);
+
+/// The pause before a suspect's second attempt, which doubles with each further one. It is not `retry_backoff`, because
+/// a short pause would take a program that ends at a fixed time for one that the record ends.
+pub(crate) const INITIAL_SUSPECT_PAUSE: Duration = Duration::from_secs(1);
+pub(crate) const MAX_SUSPECT_PAUSE: Duration = Duration::from_secs(16);
+
+/// How long the success of another record shows that the program works.
+pub(crate) const MAX_EVIDENCE_AGE: Duration = Duration::from_secs(10);
+
 // Acknowledging by dropping (A2)
 
 /// A drop counts once the subscription is polled this much later. The error of a `?` must have ended the pipeline by

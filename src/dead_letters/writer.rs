@@ -114,7 +114,10 @@ impl DeadLetterWriter {
                 Some((DeliveryDecision::Granted(..), shard)) => self.start_write(shard, nacked, now),
                 Some((DeliveryDecision::NotNow, _)) => deferred.push(nacked),
                 Some((
-                    DeliveryDecision::Stale | DeliveryDecision::AlreadyAcked | DeliveryDecision::AckMarkMismatch,
+                    DeliveryDecision::Stale
+                    | DeliveryDecision::AlreadyAcked
+                    | DeliveryDecision::AckMarkMismatch
+                    | DeliveryDecision::EndsProgram { .. },
                     _,
                 ))
                 | None => {

@@ -3,7 +3,7 @@
 use std::{
     cell::{Cell, RefCell},
     fmt, mem,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -214,6 +214,10 @@ impl Acker {
         if *self.delivered.is_unwritten.get_mut() {
             return self.nack_dropped(false);
         }
+        // A probe leaves no drop for a later poll to confirm.
+        if self.delivered.probe.is_some() {
+            self.note_drop();
+        }
         let is_in_sink_batch = *self.delivered.is_in_sink_batch.get_mut();
         let ShardHandle { state: shard, record_id, .. } = &self.delivered.handle;
         if is_in_sink_batch || !shard.mark_dropped_before_sink(*record_id, self.delivered.stage) {
@@ -228,9 +232,18 @@ impl Acker {
         self.delivered.handle.state.context.confirm_drop_at(at, DueDrop::Held(held));
     }
 
+    /// Records a drop that may be the end of the pipeline, until the stream is polled again (A18).
+    fn note_drop(&self) {
+        let context = &self.delivered.handle.state.context;
+        if context.lifecycle.is_running() {
+            context.pipeline.has_unseen_drop.store(true, Relaxed);
+        }
+    }
+
     /// Nacks a delivery that was dropped without being settled, and logs a warning if the subscription is still
     /// running. `is_panic` is `true` if a panic caused the drop.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
+        self.note_drop();
         let (nack, reason) =
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
         let consequence = match self.delivered.nack(nack, reason, RetryLocation::Subscription) {

@@ -17,6 +17,7 @@ use crate::{
             stage::{ResequenceStage, StepId},
             tracker::AckFrontier,
         },
+        shard::ProbeOutcome,
     },
     types::id::ShardId,
 };
@@ -62,6 +63,12 @@ impl<T> Delivery<T> {
     pub(crate) fn is_probe_for_position_sink(&self) -> bool {
         self.is_probe()
             && (self.stage() == ResequenceStage::SINK || self.handle().settings().position_sink == PositionSink::User)
+    }
+
+    /// Ends a probe that has reached a sink or a fold which must not get it.
+    pub(crate) fn stop_probe(self) {
+        self.handle().state.on_probe_outcome(ProbeOutcome::StoppedBeforeSink);
+        self.skip();
     }
 
     /// Returns `true` for a probe that was sent to test the function of `step`.

@@ -20,7 +20,8 @@
 //! A `quiet/1` with the epoch 0 may precede all other parts (see [`Marks::stopped_at`]). No lease has that epoch, so
 //! versions up to 0.1.7 ignore just that part.
 //!
-//! The stream's [origin](super::origin) may precede that, in a form that this module ignores too.
+//! The stream's [origin](super::origin) and a [count of crashes](super::crash_mark) may precede that, in a form that
+//! this module ignores too.
 //!
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 //!

@@ -19,6 +19,7 @@
 //! - `ack_set_retries`: the backoff after a failed `AckSet`, and the detection of a lasting failure.
 //! - `inherited_acks`: the methods for `remember_acks`.
 //! - `probe_side`: the methods for delivering an acknowledged record again, as a probe.
+//! - `crash_side`: the methods for the search for a record that ends the program.
 //! - `sink_side`: a sink's claims and position updates.
 //! - `lasting_sink_failure` and `claim_conflict`: the sink failures that need an operator.
 //! - `watchdog_side`: the methods for the watchdog.
@@ -39,6 +40,7 @@ mod blockage;
 mod claim_conflict;
 mod consumer_side;
 mod counts;
+mod crash_side;
 mod given_positions;
 mod inherited_acks;
 mod inner;
@@ -63,8 +65,12 @@ pub(crate) use crate::state::shard::{
     blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
+    crash_side::ProbeOutcome,
     inner::{GenerationOver, Shard, ShardOpening},
-    lease_term::TIMER_SLACK,
+    lease_term::{
+        TIMER_SLACK,
+        crash_search::{Suspect, TurnStep},
+    },
     leave::LeaveReason,
     nacked::{Recipient, UnresolvedCause},
     probe_side::ProbeLease,

@@ -9,7 +9,10 @@ use crate::{
         stall::StallAssessment,
         stats::{ShardStats, SinkFailure, SubscriptionState, SubscriptionStats},
     },
-    types::id::{SequenceNumber, ShardId},
+    types::{
+        crash_loop::CrashLoop,
+        id::{SequenceNumber, ShardId},
+    },
 };
 
 /// The thresholds beyond which a subscription is considered unhealthy. Pass them to
@@ -186,6 +189,15 @@ pub enum Stall {
         /// wording may change.
         cause: Option<String>,
     },
+    /// The program has kept ending before a shard's checkpoint moved, and the library searches for the record that ends
+    /// it.
+    #[non_exhaustive]
+    CrashLoop {
+        /// The shard that is being searched.
+        shard: ShardId,
+        /// How far the search has come.
+        state: CrashLoop,
+    },
     /// Some shards are not read by any instance, because of [`max_leases`](crate::KinesisStream::max_leases).
     #[non_exhaustive]
     Unowned {
@@ -273,7 +285,7 @@ impl SubscriptionStats {
     }
 
     /// Returns the stall that the health status reports under `limits`, if any. Checks in order of priority for failing
-    /// work, a failing sink, reads without a response, unsettled records and unowned shards.
+    /// work, a failing sink, reads without a response, unsettled records, crash loops and unowned shards.
     fn find_stall(&self, limits: &HealthLimits) -> Option<Stall> {
         let failing = self.failing.iter().max_by_key(|failure| failure.lasted);
         if let Some(failure) = failing.filter(|failure| failure.lasted > limits.failing) {
@@ -292,6 +304,10 @@ impl SubscriptionStats {
         let unsettled = self.unpaused_shards().filter_map(|shard| self.unsettled_stall(shard, limits));
         if let Some((_, stall)) = unsettled.max_by_key(|(age, _)| *age) {
             return Some(stall);
+        }
+        let searches = self.shards.iter().filter_map(|shard| Some((&shard.shard, shard.crash_search?)));
+        if let Some((shard, state)) = searches.max_by_key(|(_, state)| state.leases) {
+            return Some(Stall::CrashLoop { shard: shard.clone(), state });
         }
         (self.unowned > 0).then_some(Stall::Unowned { shards: self.unowned })
     }
@@ -356,6 +372,7 @@ impl fmt::Display for Stall {
                 write!(f, "record {sequence_number} of shard {shard} has been unsettled for {} s", age.as_secs())?;
                 cause.as_ref().map_or(Ok(()), |cause| write!(f, ": {cause}"))
             }
+            Self::CrashLoop { shard, state } => write!(f, "in shard {shard}, {state}"),
             Self::Sink(failure) => failure.fmt(f),
             Self::Unowned { shards } => write!(f, "{shards} shards have no room on any instance"),
         }

@@ -10,7 +10,10 @@ use crate::{
     error::KinesisError,
     position::Checkpoint,
     status::stall::{INFERRED_OUTAGE_ADVICE, OutageKind, StallAssessment},
-    types::id::{SequenceNumber, ShardId},
+    types::{
+        crash_loop::CrashLoop,
+        id::{SequenceNumber, ShardId},
+    },
 };
 
 #[cfg(test)]
@@ -329,6 +332,9 @@ pub struct ShardStats {
     /// a record yielded in an error (L12) takes precedence over any assessment that only warns.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) assessment: Option<StallAssessment>,
+    /// The state of a search for a record that ends the program.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) crash_search: Option<CrashLoop>,
     /// The length of the current run of rejections, or zero.
     #[cfg_attr(feature = "serde", serde(skip))]
     #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "it is for a gauge"))]

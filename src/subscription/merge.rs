@@ -236,8 +236,8 @@ impl Merge {
     }
 
     /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page for
-    /// a later turn, skips a record that an earlier owner acknowledged, or drops a stale page. If the acks that an
-    /// earlier owner stored do not match the shard's records, it discards those acks.
+    /// a later turn, skips a record that an earlier owner acknowledged, sets aside one that ends the program, or drops a
+    /// stale page. If the acks that an earlier owner stored do not match the shard's records, it discards those acks.
     #[cold]
     fn on_delivery_denied(&mut self, decision: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };
@@ -248,6 +248,19 @@ impl Merge {
             }
             DeliveryDecision::AlreadyAcked => {
                 drop(page.peek().and_then(|position| page.take(position)));
+                if page.is_empty() {
+                    self.end_turn();
+                }
+            }
+            DeliveryDecision::EndsProgram { record_id, epoch, attempts } => {
+                if let Some(PageEntry::Plain(record) | PageEntry::Aggregated { record, .. }) =
+                    page.peek().and_then(|position| page.take(position))
+                {
+                    let reason = format!("the program ended while it handled the record, in {attempts} attempts");
+                    Delivery::new(Arc::clone(shard), record_id, epoch, record, attempts).reject(reason);
+                } else {
+                    shard.settle_given_up(record_id, None);
+                }
                 if page.is_empty() {
                     self.end_turn();
                 }

@@ -47,6 +47,7 @@ use crate::{
         seek::Seeker,
         solo::{Solo, SoloRecord, SoloStep},
         stats_handle::StatsHandle,
+        suspects::Suspects,
     },
     types::close_report::CloseReport,
     util::{mutex::lock, timer::Timer},
@@ -97,6 +98,7 @@ pub struct Subscription {
     has_failed: bool,
     prober: Prober,
     solo: Solo,
+    suspects: Suspects,
     coop: CoopYield,
     /// When the last item was delivered, if it was a record of the current page. See `read_clock`.
     delivered_at: Option<Instant>,
@@ -128,6 +130,7 @@ impl Subscription {
             has_failed: false,
             prober: Prober::default(),
             solo: Solo::default(),
+            suspects: Suspects::default(),
             coop: CoopYield::default(),
             delivered_at: None,
             final_wait: FinalSettleWait::default(),
@@ -221,7 +224,17 @@ impl Subscription {
             if self.has_redelivered && !self.merge.has_page() {
                 _ = self.merge.poll_page(now, cx);
             }
-            let filter = match self.solo.is_active().then(|| self.solo.next_step(&self.shards, now)) {
+            if self.context.pipeline.has_crash_search.load(Ordering::Relaxed)
+                && let Some(probe) = self.suspects.poll(&self.context, &self.shards, cx)
+            {
+                let item = Poll::Ready(Some(Ok(probe)));
+                self.on_yield(&item, DeliveryFilter::ALL);
+                return item;
+            }
+            let is_exclusive = self.suspects.is_exclusive();
+            let filter = match (self.solo.is_active() && !is_exclusive).then(|| self.solo.next_step(&self.shards, now))
+            {
+                None if is_exclusive => DeliveryFilter { allows_redeliveries: false, ..DeliveryFilter::ALL },
                 None | Some(SoloStep::DeliverAsUsual) if self.poll_prober(now, cx) => continue,
                 None | Some(SoloStep::DeliverAsUsual) => self.context.delivery_filter(now),
                 Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
@@ -335,7 +348,7 @@ impl Subscription {
     /// Yields nothing to a full step, except for a probe, since the retries of failing records may keep it full
     /// forever.
     fn poll_held_back(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        if !self.context.breaker.awaits_success() {
+        if !self.context.breaker.awaits_success() || self.suspects.is_exclusive() {
             return Poll::Pending;
         }
         let now = Instant::now();
@@ -413,17 +426,22 @@ impl Subscription {
         };
         self.context.events.register(cx.waker());
         // Check again: if an event arrived or an outage ended just before the waker was registered, no task was woken.
-        if self.context.events.has_changed() || !self.solo.is_active() && filter != self.context.delivery_filter(now) {
+        let is_own_filter = self.solo.is_active() || self.suspects.is_exclusive();
+        if self.context.events.has_changed() || !is_own_filter && filter != self.context.delivery_filter(now) {
             return Poll::Ready(());
         }
         self.coop = CoopYield::default();
+        self.context.pipeline.has_unseen_drop.store(false, Ordering::Relaxed);
         if self.declared_linger < poll_scope::total_linger() {
             self.declared_linger = poll_scope::total_linger();
             self.context
                 .watchdog
                 .register_intended_waits(IntendedWaits { batches: self.declared_linger, ..IntendedWaits::default() });
         }
-        if filter.next_probe_at.is_some() || matches!(end_action, Some(ReadEndAction::Flush(_) | ReadEndAction::End)) {
+        if filter.next_probe_at.is_some()
+            || self.suspects.is_active()
+            || matches!(end_action, Some(ReadEndAction::Flush(_) | ReadEndAction::End))
+        {
             poll_scope::request_flush(&self.context);
         }
         let redelivery_at = self.check_events_at.filter(|_| filter.allows_redeliveries);
@@ -485,6 +503,7 @@ impl Subscription {
         hides: &mut impl FnMut(&KinesisError) -> bool,
     ) -> Poll<Option<Item>> {
         if self.context.events.take_changed() {
+            self.context.pipeline.has_unseen_drop.store(false, Ordering::Relaxed);
             self.check_events_at = Some(now);
         }
         if self.check_events_at.is_none_or(|at| now < at) {
@@ -514,7 +533,7 @@ impl Subscription {
                 }
                 SubscriptionEvent::End => {
                     self.merge.clear();
-                    (self.prober, self.solo) = Default::default();
+                    (self.prober, self.solo, self.suspects) = Default::default();
                     return Poll::Ready(None);
                 }
             }
@@ -550,7 +569,13 @@ impl Subscription {
                 shard.postpone_redelivery(redelivery, now);
                 None
             }
-            (DeliveryDecision::Stale | DeliveryDecision::AlreadyAcked | DeliveryDecision::AckMarkMismatch, _) => None,
+            (
+                DeliveryDecision::Stale
+                | DeliveryDecision::AlreadyAcked
+                | DeliveryDecision::AckMarkMismatch
+                | DeliveryDecision::EndsProgram { .. },
+                _,
+            ) => None,
         }
     }
 

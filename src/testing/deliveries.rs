@@ -75,7 +75,7 @@ fn take_lease(shard: &Shard, store: &MemoryLeaseStore) -> u64 {
     let take = Take::new(context.lease_key(&shard.id), Arc::clone(&context.owner)).with_since(Some(0));
     let taken = store.take(&take).now_or_never();
     let Some(Ok(Write::Applied(lease))) = taken else { unreachable!("nobody else has this table in memory") };
-    shard.start_lease_term(&lease, None, Instant::now());
+    shard.start_lease_term(&lease, None, false, Instant::now());
     let opened = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).and_then(|opened| opened.opening);
     opened.map_or_else(|| unreachable!("the lease was just taken"), |opening| opening.generation)
 }

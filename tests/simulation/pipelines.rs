@@ -5,6 +5,7 @@
 mod agreement;
 mod archive;
 mod backlog;
+mod crash_loops;
 mod database;
 mod deploys;
 mod drop_endings;

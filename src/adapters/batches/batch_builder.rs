@@ -174,7 +174,7 @@ impl<T> BatchBuilder<T> {
             delivery.mark_in_group((hash >> 32) as u32);
         }
         if delivery.is_probe_for_position_sink() {
-            delivery.skip();
+            delivery.stop_probe();
             return false;
         }
         // These must not fail because of another record.

@@ -92,7 +92,7 @@ impl<T> Chunk<T> {
         }
         let rows = self.sub_batches.queued_mut().items_mut();
         while let Some(probe) = rows.pop_front_if(|row| row.is_outdated_probe() || row.is_probe_for_position_sink()) {
-            probe.skip();
+            if probe.is_outdated_probe() { probe.skip() } else { probe.stop_probe() }
         }
     }
 

@@ -163,7 +163,7 @@ impl ShardOpener {
         };
         self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
         self.context.pipeline.leases_in_memory.store(lease.in_memory.0, Ordering::Relaxed);
-        shard.start_lease_term(&lease, step.acks.as_ref(), sent.adjusted_for_suspension());
+        shard.start_lease_term(&lease, step.acks.as_ref(), step.was_abandoned, sent.adjusted_for_suspension());
         // The checkpoint was changed without incrementing the row's counter, so the take still succeeded. Release the
         // lease: the next pass plans with the new checkpoint.
         if step.purpose == OpenPurpose::Resume && lease.checkpoint.as_ref() != Some(&step.position.checkpoint) {
@@ -336,7 +336,7 @@ impl ShardOpener {
             }
         };
         let shard = self.shards.get_or_insert(&self.context, &take.key.shard);
-        shard.start_lease_term(&lease, acks.as_ref(), sent.adjusted_for_suspension());
+        shard.start_lease_term(&lease, acks.as_ref(), false, sent.adjusted_for_suspension());
         shard.leave(LeaveReason::Drain { until: Instant::now() });
     }
 }

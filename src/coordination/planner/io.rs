@@ -175,6 +175,8 @@ pub(crate) struct OpenStep {
     pub(crate) last_reposition: Option<RepositionMark>,
     /// The records after the checkpoint that the previous owner listed as settled (A17).
     pub(crate) acks: Option<QuietMark>,
+    /// Whether the previous owner has not released the lease, as after a crash (A18).
+    pub(crate) was_abandoned: bool,
     pub(crate) purpose: OpenPurpose,
     /// How to start the reader. `None` if the step only writes the row and then releases the lease.
     pub(crate) reader: Option<ReaderPlan>,

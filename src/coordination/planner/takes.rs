@@ -117,6 +117,7 @@ impl TakePlan {
                 position,
                 last_reposition: None,
                 acks: None,
+                was_abandoned: false,
                 purpose: OpenPurpose::Reposition(deadline),
                 reader: (may_read && is_ready).then_some(reader),
             };
@@ -208,6 +209,7 @@ fn ready_candidate(
         position,
         last_reposition,
         acks: checkpoint.and(table.row(id)).and_then(ack_mark::from_last_owner),
+        was_abandoned: checkpoint.and(table.row(id)).is_some_and(|row| row.owner.is_some()),
         purpose,
         reader: Some(reader),
     };

@@ -278,6 +278,9 @@ impl StepInput {
         if self.role == StepRole::ProcessChunks {
             context.pipeline.ends_in_process_chunks.store(true, Relaxed);
         }
+        if self.role == StepRole::Worker && self.reports_outcome {
+            context.pipeline.ends_in_process.store(true, Relaxed);
+        }
         if matches!(self.role, StepRole::ChunkFiller | StepRole::ForEachChunk | StepRole::ProcessChunks) {
             context.pipeline.has_chunks.store(true, Relaxed);
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use super::SubscriptionContext;
 use crate::{
     error::KinesisError,
-    state::{job::JobEnd, shard::RecordTotals},
+    state::{job::JobEnd, lifecycle::CloseCause, shard::RecordTotals},
     types::close_report::{CloseReport, Shortfall},
     util::mutex::lock,
 };
@@ -15,6 +15,18 @@ impl SubscriptionContext {
     pub(crate) fn is_job(&self) -> bool {
         // `take` does not make a job of a service that is stopped before it has reached that count.
         self.settings.must_reach_stop || self.job.is_counted.load(Relaxed) && !self.lifecycle.is_stopped()
+    }
+
+    /// Returns whether the subscription closes because its pipeline has ended by itself, as at a `?` or a panic (A18).
+    pub(crate) fn has_crashed(&self) -> bool {
+        match self.lifecycle.cause() {
+            None | Some(CloseCause::Failed(_) | CloseCause::Rejections(_) | CloseCause::ReachedStop) => false,
+            Some(CloseCause::Dropped { .. } | CloseCause::InputFailed) => true,
+            // A program may lend the subscription to its pipeline, and close it after that has failed.
+            Some(CloseCause::Request | CloseCause::Signal | CloseCause::HandleEnded | CloseCause::InputMovedOn) => {
+                self.pipeline.has_unseen_drop.load(Relaxed) || self.pipeline.due_drops.has_unconfirmed()
+            }
+        }
     }
 
     /// Completes and logs `report`, ends the stream, and marks the subscription as over.

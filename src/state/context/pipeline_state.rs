@@ -35,7 +35,15 @@ pub(crate) struct PipelineState {
     pub(crate) ends_in_handle: AtomicBool,
     /// Whether the pipeline ends in `process_chunks`.
     pub(crate) ends_in_process_chunks: AtomicBool,
+    /// Whether the pipeline ends in `process` or a built-in sink.
+    pub(crate) ends_in_process: AtomicBool,
     pub(crate) due_drops: DueDrops,
+    /// Whether a delivery was dropped without an outcome, and the stream has not been polled since.
+    pub(crate) has_unseen_drop: AtomicBool,
+    /// Whether a shard may be searching for a record that ends the program (A18). Only the stream changes this.
+    pub(crate) has_crash_search: AtomicBool,
+    /// One more than the serial number of the only shard that may deliver, or 0 if all may.
+    turn: AtomicUsize,
     pub(crate) waiting_shards: WaitingShards,
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a step that collects chunks.
@@ -66,6 +74,21 @@ impl PipelineState {
     /// Returns the highest resequencing stage that any delivery has reached.
     pub(crate) fn reached_stage(&self) -> ResequenceStage {
         ResequenceStage(self.last_stage.load(Ordering::Relaxed))
+    }
+
+    /// Lets only the shard with this serial number deliver new records, or all shards for `None`.
+    pub(crate) fn set_turn(&self, shard: Option<usize>) {
+        self.turn.store(shard.map_or(0, |serial| serial + 1), Ordering::SeqCst);
+    }
+
+    #[inline]
+    pub(crate) fn allows_shard(&self, serial: usize) -> bool {
+        [0, serial + 1].contains(&self.turn.load(Ordering::SeqCst))
+    }
+
+    /// Returns whether the last step is known to keep probes from a sink that stores positions.
+    pub(crate) fn stops_probes(&self) -> bool {
+        self.ends_in_process.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)
     }
 
     /// Returns the number of records to which the probes of an inferred outage grow.

@@ -9,13 +9,12 @@
 
 use std::fmt::Write;
 
-use md5::{Digest, Md5};
-
 use crate::{
     config::settings::AggregateMode,
-    lease::{Lease, QuietMark},
+    lease::{CrashMark, Lease, QuietMark},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
+    util::digest::md5_prefix,
 };
 
 const VERSION: &str = "acks/1 ";
@@ -103,14 +102,9 @@ impl AckMarkContext<'_> {
     }
 }
 
-/// Returns the first 48 bits of the MD5 hash of `text`.
-fn md5_prefix(text: &str) -> u64 {
-    Md5::digest(text).iter().take(6).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
-}
-
 /// Returns whether the lease row has an `acks/1` mark, valid or not.
 pub(crate) fn has_ack_mark(row: &Lease) -> bool {
-    row.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with(VERSION))
+    row.quiet.as_ref().is_some_and(|mark| CrashMark::strip_from(mark).starts_with(VERSION))
 }
 
 /// Returns the row's `acks/1` mark, but only if the row's last owner wrote it.
@@ -118,8 +112,9 @@ pub(crate) fn has_ack_mark(row: &Lease) -> bool {
 /// An older mark is unsafe: an owner that ignored it may have repositioned the shard, or may have written the older
 /// records of a key again. Comparing epochs is not enough, because the KCL takes a row without raising its epoch.
 pub(crate) fn from_last_owner(row: &Lease) -> Option<QuietMark> {
-    let (epoch, _) = row.quiet.as_ref()?.as_str().strip_prefix(VERSION)?.split_once(' ')?;
-    if epoch.parse() == Ok(row.epoch) && !row.is_foreign { row.quiet.clone() } else { None }
+    let text = CrashMark::strip_from(row.quiet.as_ref()?);
+    let (epoch, _) = text.strip_prefix(VERSION)?.split_once(' ')?;
+    (epoch.parse() == Ok(row.epoch) && !row.is_foreign).then(|| text.into())
 }
 
 /// The result of [`encode`].

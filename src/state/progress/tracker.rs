@@ -97,6 +97,8 @@ pub(crate) struct Tracker {
     /// The offset after the last record that the sink or an `AckSet` has accepted.
     written_until: u64,
     newest_ack: NewestAck,
+    /// Whether the next record waits for the search for a record that ends the program (A18).
+    is_gated: bool,
 }
 
 impl Tracker {
@@ -250,6 +252,7 @@ impl Tracker {
             probes_until: 0,
             written_until: 0,
             newest_ack: NewestAck::default(),
+            is_gated: false,
         }
     }
 
@@ -747,10 +750,19 @@ impl Tracker {
         self.open_count < max_in_flight && (span < MAX_SPAN || span < max_in_flight as u64 || !self.holds.is_empty())
     }
 
+    #[inline]
+    pub(crate) fn is_gated(&self) -> bool {
+        self.is_gated
+    }
+
+    pub(crate) fn set_gated(&mut self, is_gated: bool) {
+        self.is_gated = is_gated;
+    }
+
     /// Returns whether the next record may be delivered as a probe, beyond the usual bounds. Probes stop at twice
     /// `max_in_flight` open records.
     pub(crate) fn is_probing(&self, max_in_flight: usize) -> bool {
-        self.next_offset < self.probes_until && self.open_count < max_in_flight.saturating_mul(2)
+        !self.is_gated && self.next_offset < self.probes_until && self.open_count < max_in_flight.saturating_mul(2)
     }
 
     /// Returns the sequence number of the oldest unsettled record, and the time of its first delivery.

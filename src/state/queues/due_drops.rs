@@ -24,6 +24,7 @@ struct Queue {
     drops: VecDeque<(Instant, DueDrop)>,
     /// Once no poll can follow, the number of held deliveries that were nacked.
     abandoned: Option<u64>,
+    has_abandoned_any: bool,
     /// When the last confirmed drop was due.
     #[cfg(feature = "testing")]
     confirmed_until: Option<Instant>,
@@ -73,11 +74,17 @@ impl DueDrops {
         lock(&self.0).held_count()
     }
 
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        let queue = lock(&self.0);
+        queue.has_abandoned_any || !queue.drops.is_empty()
+    }
+
     /// Leaves all drops unconfirmed, also later ones.
     pub(crate) fn abandon(&self) {
         let mut queue = lock(&self.0);
         let (held, drops) = (queue.held_count(), mem::take(&mut queue.drops));
         *queue.abandoned.get_or_insert(0) += held as u64;
+        queue.has_abandoned_any |= !drops.is_empty();
         // A nack takes other locks.
         drop(queue);
         drop(drops);

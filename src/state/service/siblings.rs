@@ -65,6 +65,8 @@ struct WaitingRead {
 #[derive(Debug)]
 pub(crate) struct SiblingSubscriptions {
     pub(crate) endpoints: Arc<Endpoints>,
+    /// Held by the subscription whose suspect is out, so that no record of another stream is blamed for it (A18).
+    pub(crate) suspect_turn: tokio::sync::Mutex<()>,
     started_at: Instant,
     /// The requests collected for the next batched read. `None` if no batch is being collected.
     pending_batch: Mutex<Option<Vec<WaitingRead>>>,
@@ -94,6 +96,7 @@ impl Default for SiblingSubscriptions {
     fn default() -> Self {
         Self {
             endpoints: Arc::default(),
+            suspect_turn: tokio::sync::Mutex::default(),
             started_at: Instant::now(),
             pending_batch: Mutex::default(),
             shares: Mutex::default(),

@@ -47,7 +47,7 @@ impl Shard {
     pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);
-            inner.counts.has_success = true;
+            inner.counts.successes += 1;
             let has_moved =
                 inner.tracker.release_hold(hold, records) && inner.tracker.is_settled_through(hold.record_id);
             // A set that is always settled before the other parts of its records never advances the checkpoint itself.

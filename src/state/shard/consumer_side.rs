@@ -14,6 +14,7 @@ use crate::{
         progress::{settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
         queues::due_drops::DueDrop,
         shard::{
+            crash_side::ProbeOutcome,
             inner::{Shard, ShardInner},
             store_op::StoredProgress,
         },
@@ -43,6 +44,9 @@ pub(crate) enum DeliveryDecision {
     /// The inherited acks expect a different record at this offset, and must be discarded first. Applies only to first
     /// deliveries.
     AckMarkMismatch,
+    /// The record has ended the program in all its attempts, and has to be set aside without a delivery (A18). Applies
+    /// only to first deliveries.
+    EndsProgram { record_id: RecordId, epoch: u64, attempts: u32 },
 }
 
 /// The time at which a record is delivered.
@@ -131,6 +135,11 @@ impl Shard {
             {
                 return decision;
             }
+            if !term.crashes.is_clear()
+                && let Some(decision) = self.check_crash_search(term, tracker, (number, arrived_at), now)
+            {
+                return decision;
+            }
             term.on_delivered();
             DeliveryDecision::Granted(tracker.deliver(number.clone(), arrived_at, now), term.held.epoch)
         })
@@ -168,7 +177,7 @@ impl Shard {
     #[inline]
     fn record_acks(&self, inner: &mut ShardInner, record_ids: &[RecordId], count: u64) {
         inner.counts.acked += count;
-        inner.counts.has_success |= count > 0;
+        inner.counts.successes += count;
         if let Some(last) = record_ids.last() {
             inner.tracker.advance_last_written(*last);
         }
@@ -246,6 +255,8 @@ impl Shard {
                     settled.count += 1;
                 } else if !record_id.is_probe() {
                     settled.any_stale = true;
+                } else if is_acked {
+                    inner.probe_outcome = inner.probe_outcome.max(ProbeOutcome::Acked);
                 }
             }
             let result = then(inner, settled);

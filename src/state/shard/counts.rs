@@ -25,8 +25,8 @@ pub(crate) struct ShardCounts {
     pub(super) last_page: (u64, u64),
     /// The number of deliveries that the user has settled.
     pub(crate) acked: u64,
-    /// Whether the sink has accepted any of these. A skipped record and a probe do not count.
-    pub(super) has_success: bool,
+    /// The number of records and `AckSet`s that the sink has accepted. A skipped record and a probe do not count.
+    pub(super) successes: u64,
     /// The number of deliveries that were nacked.
     pub(crate) given_back: u64,
     pub(crate) reads: u64,

@@ -22,8 +22,9 @@ use crate::{
             tracker::{RecordId, Tracker},
         },
         shard::{
-            ack_set_retries::AckSetRetries, claim_conflict::ClaimConflict, counts::ShardCounts, lease_term::LeaseTerm,
-            unresolved::UnresolvedRecords, write_failure::LeaseWriteFailure,
+            ack_set_retries::AckSetRetries, claim_conflict::ClaimConflict, counts::ShardCounts,
+            crash_side::ProbeOutcome, lease_term::LeaseTerm, unresolved::UnresolvedRecords,
+            write_failure::LeaseWriteFailure,
         },
         watchdog::{calls::CallCounts, watch::ShardWatchdogState},
     },
@@ -101,6 +102,7 @@ pub(super) struct ShardInner {
     pub(super) reader_gave_up: bool,
     /// The last record that a stored checkpoint of this subscription covers.
     pub(super) last_covered: Option<ExtendedSequenceNumber>,
+    pub(super) probe_outcome: ProbeOutcome,
     pub(super) counts: ShardCounts,
 }
 
@@ -193,6 +195,7 @@ impl Shard {
             successors: ShardSuccessors::default(),
             reader_gave_up: false,
             last_covered: None,
+            probe_outcome: ProbeOutcome::None,
             counts: ShardCounts::default(),
         };
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
@@ -271,10 +274,12 @@ impl Shard {
     }
 
     /// Returns whether another new record may be delivered, either within the bounds or as a probe. Always `false`
-    /// while the shard is paused.
+    /// while the shard is paused, or another shard's suspect has its turn (A18).
     #[inline]
     pub(super) fn has_capacity(&self, tracker: &Tracker) -> bool {
-        (self.accepts_new_records(tracker) || self.is_probing(tracker)) && !self.is_paused()
+        (self.accepts_new_records(tracker) || self.is_probing(tracker))
+            && !self.is_paused()
+            && self.context.pipeline.allows_shard(self.serial)
     }
 
     /// Returns whether the next record may be delivered as a probe beyond the usual bounds, for a step that waits for a
@@ -284,9 +289,9 @@ impl Shard {
         tracker.is_probing(self.context.settings.max_in_flight) && !self.returned_bytes.is_overfull()
     }
 
-    /// Returns whether the shard is within its bounds, and no adapter applies backpressure to it.
+    /// Returns whether the shard is within its bounds, and neither a crash search nor an adapter holds it back.
     pub(super) fn accepts_new_records(&self, tracker: &Tracker) -> bool {
-        self.is_within_bounds(tracker) && self.backpressure.load(Ordering::SeqCst) == 0
+        self.is_within_bounds(tracker) && !tracker.is_gated() && self.backpressure.load(Ordering::SeqCst) == 0
     }
 
     /// Returns whether the bounds on unsettled records and on waiting bytes allow another new record (A5).

@@ -9,6 +9,7 @@
 //! A lease term consists of these parts:
 //!
 //! - [`checkpointer`]: the next checkpoint to write to the lease row.
+//! - [`crash_search`]: the count of leases without progress, and the search for a record that ends the program.
 //! - [`reading_state`]: the phase that reading has reached.
 //! - [`remembered_acks`]: the inherited acks, and the acks to write to the lease row.
 //! - [`sink_position_tracker`]: when to send the sink a position update, for records without rows or for the shard's
@@ -24,7 +25,7 @@ use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use crate::{
     config::settings::Settings,
     error::service::{StoreError, StoreErrorKind},
-    lease::{Held, Lease, QuietMark, StreamOrigin, marks, newest_ack},
+    lease::{CrashMark, Held, Lease, QuietMark, StreamOrigin, marks, newest_ack},
     position::{
         Checkpoint,
         marks::{Marks, RepositionMark},
@@ -39,6 +40,7 @@ use crate::{
         shard::{
             lease_term::{
                 checkpointer::Checkpointer,
+                crash_search::CrashSearch,
                 reading_state::{LeaseTermView, ReadingPhase},
                 remembered_acks::{AfterDiscard, RememberedAcks},
                 sink_position_tracker::{SettledPositionSnapshot, SinkPositionTracker},
@@ -56,6 +58,7 @@ use crate::{
 };
 
 mod checkpointer;
+pub(super) mod crash_search;
 pub(super) mod reading_state;
 pub(super) mod remembered_acks;
 mod sink_position_tracker;
@@ -96,6 +99,7 @@ pub(crate) struct LeaseTerm {
     pub(super) discarded: usize,
     checkpointer: Checkpointer,
     pub(super) sink: SinkPositionTracker,
+    pub(super) crashes: CrashSearch,
     /// `None` without `remember_acks`.
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
@@ -144,6 +148,7 @@ impl LeaseTerm {
             discarded: 0,
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkPositionTracker::from_marks(&marks),
+            crashes: CrashSearch::default(),
             acks: settings
                 .remembers_acks()
                 .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
@@ -153,6 +158,7 @@ impl LeaseTerm {
             origin: None,
             first_start: None,
             had_marks: ack_mark::has_ack_mark(row)
+                || CrashMark::of_row(row).is_some()
                 || Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
             saved_at: sent_at,
             commit_rate: WriteRate::default(),
@@ -245,6 +251,44 @@ impl LeaseTerm {
     pub(crate) fn on_fetched(&mut self, records: usize) {
         self.undelivered += records;
         self.checkpointer.set_quiet(None);
+    }
+
+    /// Returns the record after which this generation has started, if it is known.
+    pub(super) fn start_record(&self) -> Option<&ExtendedSequenceNumber> {
+        self.checkpointer.start_record()
+    }
+
+    pub(super) fn undelivered(&self) -> usize {
+        self.undelivered
+    }
+
+    /// Makes a write due if the `crash/1` mark has changed. Returns whether it has.
+    pub(super) fn sync_crash_mark(&mut self) -> bool {
+        let has_changed = self.crashes.take_changed();
+        if has_changed {
+            self.had_marks = true;
+            self.checkpointer.mark_dirty();
+        }
+        has_changed
+    }
+
+    pub(super) fn is_crash_mark_stored(&self) -> bool {
+        self.crashes.is_clear() || self.checkpointer.is_start_stored()
+    }
+
+    /// Decides whether this lease counts as one without progress, if it is about to be released. `has_crashed` means
+    /// that the pipeline has ended by itself.
+    pub(super) fn count_release(&mut self, has_crashed: bool, tracker: &Tracker, now: Instant) {
+        if !self.is_due_to_leave(tracker, now) {
+            return;
+        }
+        let is_done = self.reading == ReadingPhase::AtTip && self.discarded == 0 && tracker.unsettled_count() == 0;
+        if is_done && tracker.drops().is_empty() {
+            self.crashes.clear();
+        }
+        let was_working = tracker.delivered_count() > 0 || self.crashes.searching().is_some();
+        self.crashes.on_release(has_crashed && was_working, tracker.watermark().is_some());
+        self.sync_crash_mark();
     }
 
     pub(crate) fn on_delivered(&mut self) {
@@ -556,8 +600,11 @@ impl LeaseTerm {
     ) -> Option<QuietMark> {
         self.is_call_in_flight = true;
         self.suspended_in_call = false;
-        if let StoreOp::Save(..) = store_op {
+        if let StoreOp::Save(_, end_offset) = store_op {
             self.checkpointer.on_save_sent();
+            if *end_offset > 0 {
+                self.crashes.on_checkpoint_moved();
+            }
         }
         // A quiet period is relative to the row's checkpoint. `on_save_sent` has just made that checkpoint unknown, so
         // a save carries no quiet period.
@@ -619,13 +666,29 @@ impl LeaseTerm {
         if quiet_until.is_some() {
             self.checkpointer.mark_quiet_sent();
         }
-        let mark = match (acked.or(mark), &self.origin) {
-            (Some(mark), Some(origin)) => Some(origin.add_to(mark)),
-            (mark, _) => mark,
-        };
-        // The row has a single text for marks, so the acks replace all other marks. A sink's marks are never lost this
+        let acks = self.prepare_ack_mark(store_op, tracker, now, settings);
+        self.complete_marks(acks, acked.or(mark), store_op, tracker)
+    }
+
+    /// Returns the text for a write: the remembered `acks` or else the `other` marks, after the marks that precede them.
+    fn complete_marks(
+        &mut self,
+        acks: Option<QuietMark>,
+        other: Option<QuietMark>,
+        store_op: &StoreOp,
+        tracker: &Tracker,
+    ) -> Option<QuietMark> {
+        if tracker.last_written().is_some() {
+            self.crashes.set_probe(None);
+        }
+        let crashes = self.crashes.mark().filter(|_| !store_op.ends_shard());
+        // The row has a single text for marks, so the acks replace the other marks. A sink's marks are never lost this
         // way, because no acks are remembered with a sink that stores positions.
-        self.prepare_ack_mark(store_op, tracker, now, settings).or(mark)
+        if let Some(acks) = acks {
+            return Some(crashes.map(|crashes| crashes.add_to_acks(&acks)).unwrap_or(acks));
+        }
+        let marks = crashes.into_iter().fold(other?, |other, crashes| crashes.add_to(other));
+        Some(self.origin.iter().fold(marks, |other, origin| origin.add_to(other)))
     }
 
     /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
@@ -763,7 +826,9 @@ impl LeaseTerm {
     /// Counts `store_op` if it is an urgent checkpoint write, such as a write for a commit. Returns the writes per
     /// second if the rate has been high enough to deserve a warning.
     pub(crate) fn count_commit(&mut self, store_op: &StoreOp, tracker: &Tracker, now: Instant) -> Option<u64> {
-        let is_commit = matches!(store_op, StoreOp::Save(..)) && self.checkpointer.is_urgent(tracker.watermark());
+        let is_commit = matches!(store_op, StoreOp::Save(..))
+            && self.crashes.is_clear()
+            && self.checkpointer.is_urgent(tracker.watermark());
         is_commit.then(|| self.commit_rate.record_write(now)).flatten()
     }
 

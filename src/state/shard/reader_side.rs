@@ -167,12 +167,13 @@ impl Shard {
     pub(crate) fn on_idle_read(&self, generation: u64, time: i64) {
         /// A safety margin, because a record becomes readable only some time after its arrival time.
         const MARGIN_MILLIS: i64 = 1_000;
-        self.with_lock(|inner| {
+        self.with_lock_and_wake(|inner| {
             inner.tracker.set_read_until(generation, time.saturating_sub(MARGIN_MILLIS));
             // No record is left to retry, so earlier `AckSet` failures are over. Either the sink stored the set
             // although its response was lost, or the set's records are filtered out this time.
             if inner.assignment(generation).allows_delivery() && inner.tracker.is_drained() {
                 inner.clear_past_failures();
+                inner.clear_crashes_at_tip();
             }
         });
     }

@@ -33,7 +33,7 @@ impl RecordTotals {
     fn add(&mut self, shard: &Shard) {
         shard.with_lock(|inner| {
             self.acknowledged += inner.counts.acked;
-            self.has_success |= inner.counts.has_success;
+            self.has_success |= inner.counts.successes > 0;
             self.set_aside += inner.counts.dead_letters;
         });
     }

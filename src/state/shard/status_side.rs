@@ -45,6 +45,7 @@ impl Shard {
             oldest: inner.tracker.oldest_unsettled().map(|(number, since)| (number.clone(), now - since)),
             oldest_queued_for: inner.watch.queued_for(&inner.tracker, now),
             assessment: self.assess(inner, now),
+            crash_search: inner.term.as_ref().and_then(|term| term.crashes.searching()),
             rejection_run: inner.rejection_run(now).map_or(0, |run| run.records),
             checkpoint: inner.counts.checkpoint.as_ref().map(|(at, since)| (at.clone(), now - *since)),
             records: inner.counts.records,

@@ -8,11 +8,11 @@ use tokio::{sync::futures::Notified, time::Instant};
 use crate::{
     error::{KinesisError, service::StoreError},
     kinesis::ListedShard,
-    lease::{Held, Lease, QuietMark},
+    lease::{CrashMark, Held, Lease, QuietMark},
     position::{Checkpoint, marks::RepositionMark},
     state::shard::{
         inner::{ServiceStatus, Shard, ShardInner, ShardOpening},
-        lease_term::{LeaseTerm, remembered_acks::AfterDiscard, throughput::WeightMeter},
+        lease_term::{LeaseTerm, crash_search::CrashSearch, remembered_acks::AfterDiscard, throughput::WeightMeter},
         store_op::{StoreOp, StoredProgress},
         write_failure::LeaseWriteFailure,
     },
@@ -66,11 +66,21 @@ pub(crate) struct OpenedGeneration {
 
 impl Shard {
     /// Starts a lease term for a lease that was just taken. `sent_at` is when the take was sent, and `acks` is the
-    /// previous owner's `acks/1` mark.
-    pub(crate) fn start_lease_term(&self, lease: &Lease, acks: Option<&QuietMark>, sent_at: Instant) {
+    /// previous owner's `acks/1` mark. `was_abandoned` means that this owner did not release the lease.
+    pub(crate) fn start_lease_term(
+        &self,
+        lease: &Lease,
+        acks: Option<&QuietMark>,
+        was_abandoned: bool,
+        sent_at: Instant,
+    ) {
         let context = &self.context;
         let held = Held::new(context.lease_key(&self.id), Arc::clone(&context.owner), lease.epoch);
         let mut term = LeaseTerm::new(held, sent_at, lease, &context.settings);
+        term.crashes =
+            CrashSearch::new(CrashMark::of_row(lease), was_abandoned, context.service_clock.lower_bound(sent_at));
+        // The search needs a checkpoint after each group, which unconfirmed skips would hold back.
+        let acks = acks.filter(|_| !term.crashes.is_search_due());
         if acks.is_some_and(|acks| !term.inherit_acks(acks, lease, &context.settings)) {
             self.warn_of_discarded_acks(
                 "the reading of aggregates or the checkpoint has changed, or the mark is malformed",
@@ -122,6 +132,7 @@ impl Shard {
                 }
                 OpenCause::Reposition => {
                     term.discard_acks(AfterDiscard::Continue);
+                    term.crashes = CrashSearch::default();
                     term.sink.on_repositioned(&checkpoint);
                     inner.last_seek =
                         (!checkpoint.is_end()).then(|| term.reposition_to(checkpoint.clone(), generation));
@@ -233,9 +244,11 @@ impl Shard {
     pub(crate) fn next_op(&self, now: Instant, is_at_call_limit: bool) -> NextOp {
         let (settings, mut rate) = (&self.context.settings, None);
         let first_start = *lock(&self.context.unstored_first_start);
+        let has_crashed = self.context.has_crashed();
         let next = self.with_lock(|inner| {
             self.check_host_suspension(inner, now);
             let Some(term) = inner.term.as_mut() else { return NextOp::None };
+            term.count_release(has_crashed, &inner.tracker, now);
             let Some(store_op) = term.due_store_op(&inner.tracker, now, settings) else { return NextOp::None };
             let is_bounded = store_op == StoreOp::Renew || term.is_leaving();
             if is_bounded
@@ -280,6 +293,7 @@ impl Shard {
                 inner.write_failure = None;
             }
             term.on_store_success(&op.store_op, is_current, sent_at, &self.context.settings);
+            inner.open_crash_gate();
             inner.ended_here |= is_current && op.store_op.ends_shard();
             if let StoreOp::Save(checkpoint, end_offset) = &op.store_op {
                 match checkpoint {

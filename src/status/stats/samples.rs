@@ -22,6 +22,7 @@ pub(crate) fn shard(name: &str) -> ShardStats {
         oldest: None,
         oldest_queued_for: Duration::ZERO,
         assessment: None,
+        crash_search: None,
         rejection_run: 0,
         checkpoint: None,
         records: 0,

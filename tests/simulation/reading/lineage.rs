@@ -286,7 +286,7 @@ async fn a_late_shard_end_does_not_pass_undelivered_records() {
     harness.steal("a", "me").await;
     let lease = harness.row("a").await.unwrap();
     let now = Instant::now();
-    shard.start_lease_term(&lease.with_checkpoint(Some(Checkpoint::Since(0))), None, now);
+    shard.start_lease_term(&lease.with_checkpoint(Some(Checkpoint::Since(0))), None, false, now);
     let opening = shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().opening.unwrap();
     shard.on_fetched(opening.generation, 3).unwrap();
     shard.leave(LeaveReason::Drain { until: now });

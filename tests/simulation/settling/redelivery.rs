@@ -128,7 +128,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         let context = harness.instance("me").context(latest());
         let shard = Shard::new(Arc::clone(&context), "a".into());
         let now = Instant::now();
-        shard.start_lease_term(&row, None, now);
+        shard.start_lease_term(&row, None, false, now);
         let generation =
             shard.open_at(Checkpoint::Since(0), OpenCause::Row(None), true).unwrap().opening.unwrap().generation;
         let DeliveryDecision::Granted(record_id, _) =

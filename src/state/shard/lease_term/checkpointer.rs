@@ -6,7 +6,7 @@
 use crate::{
     position::{Checkpoint, marks::RepositionMark},
     state::progress::tracker::Watermark,
-    types::sink_position::PositionOrder,
+    types::{extended_sequence_number::ExtendedSequenceNumber, sink_position::PositionOrder},
 };
 
 /// A checkpoint that names the position at which reading starts, rather than a settled record.
@@ -73,6 +73,10 @@ impl Checkpointer {
     pub(super) fn set_start(&mut self, checkpoint: Checkpoint, start_offset: u64) {
         let is_stored = self.row.as_ref() == Some(&checkpoint);
         (self.start, self.quiet) = (Some(StartCheckpoint { checkpoint, start_offset, is_stored }), None);
+    }
+
+    pub(super) fn start_record(&self) -> Option<&ExtendedSequenceNumber> {
+        if let Checkpoint::After(number) = &self.start.as_ref()?.checkpoint { Some(number) } else { None }
     }
 
     /// Schedules a reposition mark to be stored with the next checkpoint, and makes that write urgent.

@@ -1,0 +1,380 @@
+//! Counts the leases of a shard that end without progress, and narrows the cause down to one record (A18). This module
+//! does no I/O.
+//!
+//! **A process that dies can write nothing,** so the row always holds what would be true if it died now. A lease counts
+//! itself before its first delivery, and takes that back if it ends in order. A healthy lease has no mark at all: the
+//! next owner sees that it was not released.
+//!
+//! **The search delivers the records in groups.** The row names each group before it is out, and the next group waits
+//! until it is settled. The next lease divides the last group into smaller ones. So three leases find one record among
+//! 32,768, and a false alarm costs each lease at most 32 pauses.
+
+use std::mem;
+
+use tokio::time::{Duration, Instant};
+
+use crate::{
+    config::{
+        settings::Settings,
+        timing::{CRASH_SEARCH_LIMIT, INITIAL_SUSPECT_PAUSE, MAX_SUSPECT_PAUSE, SOLO_WAIT_LIMIT},
+    },
+    lease::{CrashMark, RecordDigest},
+    types::{crash_loop::CrashLoop, extended_sequence_number::ExtendedSequenceNumber},
+    util::backoff::exponential_backoff,
+};
+
+/// The number of leases without progress after which the search begins.
+const LEASES_BEFORE_SEARCH: u32 = 3;
+
+/// The number of groups into which a lease divides the suspects.
+const GROUPS: u32 = 32;
+
+/// The number of records under suspicion when the search begins.
+const INITIAL_SUSPECTS: u32 = GROUPS.pow(3);
+
+/// A process can be killed for any reason while a record is out, so fewer attempts prove nothing.
+const MIN_ATTEMPTS: u32 = 3;
+
+/// A record that arrived this long after the take cannot have ended an earlier lease. The margin covers the error of
+/// the service's clock.
+const ARRIVAL_MARGIN_MILLIS: i64 = 5_000;
+
+/// The record that a shard would deliver next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NextRecord<'a> {
+    pub(crate) number: &'a ExtendedSequenceNumber,
+    pub(crate) offset: u64,
+    pub(crate) arrived_at: Option<i64>,
+    /// The number of records that are read and not delivered, including this one.
+    pub(crate) available: usize,
+}
+
+/// What becomes of the next record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// The record is delivered once the row holds the mark.
+    Deliver,
+    Wait,
+    /// The record has ended the program in this many attempts, and becomes a dead letter.
+    GiveUp(u32),
+}
+
+/// A record that waits to be delivered while no other is out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Suspect {
+    pub(crate) number: ExtendedSequenceNumber,
+    /// Whether the record was out alone when the last lease ended.
+    pub(crate) is_known: bool,
+    pub(crate) may_probe: bool,
+    pub(crate) not_before: Instant,
+}
+
+/// What is about to be out, in the turn of a suspect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TurnStep {
+    /// An acknowledged record.
+    Probe,
+    /// The suspect as a probe, which does not reach the sink.
+    DryRun,
+    /// The suspect itself. An end of the program uses an attempt only if another record has just succeeded.
+    Delivery { has_evidence: bool },
+}
+
+/// How far a shard has settled its records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Settled {
+    /// A checkpoint may cover the records below this offset.
+    pub(crate) end_offset: u64,
+    pub(crate) unsettled: usize,
+    pub(crate) has_failed_record: bool,
+}
+
+#[derive(Debug)]
+enum Group {
+    /// The last group is settled, and the next record begins a new one.
+    Settled,
+    AwaitsTurn(Suspect, u64),
+    /// The records below the offset `end` may be delivered. `unsettled` records have been unsettled `since` then.
+    Out {
+        end: u64,
+        unsettled: usize,
+        since: Instant,
+    },
+}
+
+#[derive(Debug)]
+struct Search {
+    /// The largest number of records in a group.
+    step: u32,
+    /// The search is over once the records below this offset are settled.
+    until: u64,
+    began_at: Instant,
+    /// The attempts that the current suspect had used before this lease.
+    attempts_before: u32,
+    group: Group,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Clear,
+    /// The mark is that of earlier leases, since this one has delivered nothing. `was_abandoned` means that the last
+    /// owner did not release the lease.
+    Inherited {
+        was_abandoned: bool,
+    },
+    /// Records are delivered as usual, until the checkpoint moves.
+    Counting,
+    Searching(Box<Search>),
+    /// The lease is being released, and the mark is final.
+    Left,
+}
+
+/// The `crash/1` mark of one lease, and the limits on deliveries that follow from it.
+#[derive(Debug, Default)]
+pub(crate) struct CrashSearch {
+    phase: Phase,
+    mark: CrashMark,
+    /// The number of leases before this one that have counted.
+    leases_before: u32,
+    /// The service's time at the take, in Unix milliseconds.
+    taken_at: Option<i64>,
+    has_changed: bool,
+}
+
+impl CrashSearch {
+    pub(crate) fn new(mark: Option<CrashMark>, was_abandoned: bool, taken_at: Option<i64>) -> Self {
+        let mark = mark.unwrap_or_default();
+        let leases_before = mark.state.leases;
+        let phase = if was_abandoned || leases_before > 0 { Phase::Inherited { was_abandoned } } else { Phase::Clear };
+        Self { phase, mark, leases_before, taken_at, has_changed: false }
+    }
+
+    /// Returns whether records can be delivered without asking [`admit`](Self::admit).
+    #[inline]
+    pub(crate) fn is_clear(&self) -> bool {
+        matches!(self.phase, Phase::Clear)
+    }
+
+    /// Returns whether the first record may begin a search.
+    pub(crate) fn is_search_due(&self) -> bool {
+        self.mark.state.leases >= LEASES_BEFORE_SEARCH
+    }
+
+    /// Returns the state of a search that has begun.
+    pub(crate) fn searching(&self) -> Option<CrashLoop> {
+        matches!(self.phase, Phase::Searching(_)).then_some(self.mark.state)
+    }
+
+    pub(crate) fn suspect(&self) -> Option<&Suspect> {
+        let Phase::Searching(search) = &self.phase else { return None };
+        if let Group::AwaitsTurn(suspect, _) = &search.group { Some(suspect) } else { None }
+    }
+
+    pub(crate) fn is_group_out(&self) -> bool {
+        matches!(&self.phase, Phase::Searching(search) if matches!(search.group, Group::Out { .. }))
+    }
+
+    /// Returns the mark to store, if any.
+    pub(crate) fn mark(&self) -> Option<&CrashMark> {
+        Some(&self.mark).filter(|mark| **mark != CrashMark::default())
+    }
+
+    pub(crate) fn set_probe(&mut self, number: Option<ExtendedSequenceNumber>) {
+        self.mark.probe = number;
+    }
+
+    /// Returns whether the row has to be written before the next delivery or the release, and clears that flag.
+    pub(crate) fn take_changed(&mut self) -> bool {
+        mem::take(&mut self.has_changed)
+    }
+
+    /// Returns whether [`admit`](Self::admit) could let the record at `offset` pass, or would begin a group with it.
+    pub(crate) fn may_admit(&self, offset: u64) -> bool {
+        let Phase::Searching(search) = &self.phase else { return true };
+        match search.group {
+            Group::Settled => true,
+            Group::AwaitsTurn(..) => false,
+            Group::Out { end, .. } => offset < end,
+        }
+    }
+
+    /// Decides what becomes of the `next` record, and begins the count, the search or a group with it.
+    pub(crate) fn admit(&mut self, next: NextRecord<'_>, settings: &Settings, now: Instant) -> Admission {
+        if let Phase::Inherited { was_abandoned } = self.phase
+            && let Some(admission) = self.begin(next, was_abandoned, settings, now)
+        {
+            return admission;
+        }
+        let Phase::Searching(search) = &mut self.phase else { return Admission::Deliver };
+        if matches!(search.group, Group::Settled) {
+            if next.arrived_at.zip(self.taken_at).is_some_and(|(at, taken_at)| at > taken_at + ARRIVAL_MARGIN_MILLIS) {
+                self.clear();
+                return Admission::Deliver;
+            }
+            let available = u32::try_from(next.available).unwrap_or(u32::MAX);
+            let suspects = search.step.min(available).max(1);
+            self.mark.state = CrashLoop { leases: self.leases_before.saturating_add(1), suspects, attempts: 0 };
+            (self.mark.first, self.mark.goes_first) = (Some(RecordDigest::of(next.number)), false);
+            search.attempts_before = 0;
+            search.group = if suspects == 1 {
+                let suspect =
+                    Suspect { number: next.number.clone(), is_known: false, may_probe: false, not_before: now };
+                Group::AwaitsTurn(suspect, next.offset)
+            } else {
+                self.has_changed = true;
+                Group::Out { end: next.offset + u64::from(suspects), unsettled: 0, since: now }
+            };
+        }
+        if self.may_admit(next.offset) { Admission::Deliver } else { Admission::Wait }
+    }
+
+    /// Chooses the phase of this lease by its `first` record. Returns that record's admission if it is a known suspect.
+    fn begin(
+        &mut self,
+        first: NextRecord<'_>,
+        was_abandoned: bool,
+        settings: &Settings,
+        now: Instant,
+    ) -> Option<Admission> {
+        let digest = RecordDigest::of(first.number);
+        let has_moved = self.mark.first.is_some_and(|before| before != digest);
+        let CrashLoop { leases, suspects, attempts } = self.mark.state;
+        let suspects = match suspects {
+            0 if has_moved || leases < LEASES_BEFORE_SEARCH => {
+                self.leases_before = if has_moved { 0 } else { leases }.max(was_abandoned.into());
+                self.clear_mark();
+                if self.leases_before > 0 {
+                    (self.mark.state.leases, self.mark.first) = (self.leases_before + 1, Some(digest));
+                    (self.phase, self.has_changed) = (Phase::Counting, true);
+                }
+                return None;
+            }
+            0 => INITIAL_SUSPECTS,
+            // That suspect may have passed, or an exactly-once sink may resume a little earlier.
+            1 if self.mark.first != Some(digest) => GROUPS,
+            suspects => suspects,
+        };
+        let (step, until) = (suspects.div_ceil(GROUPS), first.offset + u64::from(suspects));
+        let mut search = Search { step, until, began_at: now, attempts_before: attempts, group: Group::Settled };
+        let limit = settings.retries.max_attempts.filter(|_| settings.retries.has_dead_letters());
+        let admission = (suspects == 1).then(|| {
+            if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) {
+                // The next record goes alone too, which saves a second search if it ends the program as well.
+                (search.until, search.group) = (until + 1, Group::Out { end: until, unsettled: 1, since: now });
+                return Admission::GiveUp(attempts);
+            }
+            let may_probe = limit.is_some() && !self.mark.goes_first;
+            // A program that ends at a fixed time after its start cannot hit the record after each of these pauses.
+            let pause = if may_probe && attempts > 0 {
+                exponential_backoff(INITIAL_SUSPECT_PAUSE, MAX_SUSPECT_PAUSE, attempts)
+            } else {
+                Duration::ZERO
+            };
+            let suspect = Suspect { number: first.number.clone(), is_known: true, may_probe, not_before: now + pause };
+            search.group = Group::AwaitsTurn(suspect, first.offset);
+            Admission::Wait
+        });
+        self.phase = Phase::Searching(Box::new(search));
+        admission
+    }
+
+    /// Changes the mark for the next `step` of the suspect's turn. The last step lets the suspect pass.
+    pub(crate) fn on_turn_step(&mut self, step: TurnStep, now: Instant) {
+        let Phase::Searching(search) = &mut self.phase else { return };
+        let Group::AwaitsTurn(suspect, offset) = &search.group else { return };
+        let (uses_attempt, goes_first) = match step {
+            // If the probe ends the program, the suspect must get its chance without one.
+            TurnStep::Probe => (false, true),
+            TurnStep::DryRun => (true, false),
+            // A program that always ends at its second record passes the suspect if that goes first once.
+            TurnStep::Delivery { has_evidence } => (has_evidence, has_evidence && !suspect.is_known),
+        };
+        self.mark.state.leases = self.leases_before.saturating_add(1);
+        self.mark.state.attempts = search.attempts_before.saturating_add(uses_attempt.into());
+        (self.mark.goes_first, self.has_changed) = (goes_first, true);
+        if let TurnStep::Delivery { .. } = step {
+            search.group = Group::Out { end: offset + 1, unsettled: 0, since: now };
+        }
+    }
+
+    /// Takes back the suspect's current attempt, because the program has outlived it.
+    pub(crate) fn on_survived(&mut self) {
+        if let Phase::Searching(search) = &self.phase
+            && self.mark.state.attempts > search.attempts_before
+        {
+            (self.mark.state.attempts, self.has_changed) = (search.attempts_before, true);
+        }
+    }
+
+    /// Closes a group that is settled, and ends a search that has passed all suspects or takes too long.
+    pub(crate) fn check(&mut self, settled: Settled, now: Instant) {
+        let Phase::Searching(search) = &mut self.phase else { return };
+        match &mut search.group {
+            Group::Out { end, .. } if settled.end_offset >= *end => {
+                if settled.end_offset >= search.until {
+                    return self.clear();
+                }
+                search.group = Group::Settled;
+                self.has_changed |= mem::take(&mut self.mark.state.attempts) > 0;
+                search.attempts_before = 0;
+            }
+            Group::Out { unsettled, since, .. } => {
+                if mem::replace(unsettled, settled.unsettled) != settled.unsettled {
+                    *since = now;
+                }
+                // A record that fails without ending the program needs time to use its attempts.
+                if now - *since >= if settled.has_failed_record { CRASH_SEARCH_LIMIT } else { SOLO_WAIT_LIMIT } {
+                    self.give_up_search();
+                }
+            }
+            Group::Settled | Group::AwaitsTurn(..) if now - search.began_at >= CRASH_SEARCH_LIMIT => {
+                self.give_up_search();
+            }
+            Group::Settled | Group::AwaitsTurn(..) => {}
+        }
+    }
+
+    /// Lets the records pass as usual for the rest of this lease, and blames none of them.
+    pub(crate) fn give_up_search(&mut self) {
+        self.on_survived();
+        if self.searching().is_some() {
+            self.phase = Phase::Counting;
+        }
+    }
+
+    /// Ends the count if a checkpoint is about to be stored that covers a record of this lease.
+    pub(crate) fn on_checkpoint_moved(&mut self) {
+        if matches!(self.phase, Phase::Counting) {
+            self.clear_mark();
+        }
+    }
+
+    /// Ends the count and the search, because no suspect is left.
+    pub(crate) fn clear(&mut self) {
+        self.has_changed |= self.mark.state.leases > 0;
+        self.clear_mark();
+    }
+
+    fn clear_mark(&mut self) {
+        (self.phase, self.mark) = (Phase::Clear, CrashMark { probe: self.mark.probe.take(), ..CrashMark::default() });
+    }
+
+    /// Makes the mark final before the release. `has_crashed` means that the pipeline has ended by itself after a
+    /// delivery or during a search. `has_moved` means that a checkpoint may cover a record of this lease.
+    pub(crate) fn on_release(&mut self, has_crashed: bool, has_moved: bool) {
+        match self.phase {
+            Phase::Counting if has_moved => self.clear(),
+            Phase::Counting | Phase::Searching(_) if !has_crashed => {
+                self.on_survived();
+                self.has_changed |= mem::replace(&mut self.mark.state.leases, self.leases_before) != self.leases_before;
+            }
+            Phase::Clear if has_crashed && !has_moved => (self.mark.state.leases, self.has_changed) = (1, true),
+            _ => {}
+        }
+        self.phase = Phase::Left;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,254 @@
+//! Gives each suspect of a crash loop a turn in which no other record is out (A18).
+//!
+//! **An end of the program counts against the suspect only after another record has succeeded.** If none has lately,
+//! the turn begins with a probe (B3). A probe that stops before the sink shows only that the earlier steps work. So the
+//! suspect then first runs as a probe too, and only that run can use an attempt.
+//!
+//! **The turns advance only while the subscription is polled.** A wait that ends therefore shows that the program has
+//! gone on.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    task::Context,
+};
+
+use tokio::time::{Duration, Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{
+    config::{
+        position_sink::PositionSink,
+        timing::{DROP_CONFIRMATION_DELAY, MAX_EVIDENCE_AGE, MIN_RECHECK_INTERVAL, SOLO_WAIT_LIMIT},
+    },
+    delivery::{Delivery, probe::Probe, step::next_recheck},
+    reading::reread::read_record,
+    state::{
+        context::SubscriptionContext,
+        failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
+        progress::{stage::ResequenceStage, tracker::AckedRecord},
+        shard::{ProbeOutcome, Shard, Shards, Suspect, TurnStep},
+    },
+    util::mutex::lock,
+};
+
+/// What the turns ask of the stream.
+#[derive(Default)]
+struct Requests {
+    probe: Option<Delivery>,
+    /// Whether the pipeline is empty, and has to stay so except for the suspect.
+    is_exclusive: bool,
+}
+
+/// The stream's handle on the turns. It is idle unless a shard is searching.
+#[derive(Default)]
+pub(super) struct Suspects {
+    turns: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+    requests: Arc<Mutex<Requests>>,
+}
+
+impl Suspects {
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.turns.is_some()
+    }
+
+    /// Returns whether only the shard that has the turn may deliver, and no record may be redelivered.
+    #[inline]
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.is_active() && lock(&self.requests).is_exclusive
+    }
+
+    /// Advances the searches of all shards, and returns a probe that has to be delivered now.
+    #[cold]
+    pub(super) fn poll(
+        &mut self,
+        context: &Arc<SubscriptionContext>,
+        shards: &Arc<Shards>,
+        cx: &mut Context<'_>,
+    ) -> Option<Delivery> {
+        let turns = self.turns.get_or_insert_with(|| {
+            let (context, shards, requests) = (Arc::clone(context), Arc::clone(shards), Arc::clone(&self.requests));
+            Box::pin(Turns { context, shards, requests, successes: None, succeeded_at: None }.run())
+        });
+        // Once the subscription closes, its cause decides whether the lease counts.
+        if !context.lifecycle.is_running() || turns.as_mut().poll(cx).is_ready() {
+            self.turns = None;
+            context.pipeline.has_crash_search.store(false, Relaxed);
+        }
+        lock(&self.requests).probe.take()
+    }
+}
+
+/// The pipeline has not settled its records in time, as when a combinator waits for a full chunk.
+struct TimedOut;
+
+/// Keeps the other shards from delivering until it is dropped.
+struct TurnGuard(Arc<SubscriptionContext>, Arc<Shards>, Arc<Mutex<Requests>>);
+
+impl Drop for TurnGuard {
+    fn drop(&mut self) {
+        self.0.pipeline.set_turn(None);
+        lock(&self.2).is_exclusive = false;
+        self.1.all().iter().for_each(|shard| shard.wake());
+    }
+}
+
+struct Turns {
+    context: Arc<SubscriptionContext>,
+    shards: Arc<Shards>,
+    requests: Arc<Mutex<Requests>>,
+    /// The sum of [`Shard::successes`] at the last check, and when it has last grown.
+    successes: Option<u64>,
+    succeeded_at: Option<Instant>,
+}
+
+impl Turns {
+    async fn run(mut self) {
+        let (siblings, mut since) = (Arc::clone(self.context.siblings()), Instant::now());
+        while self.check() {
+            if self.next_suspect().is_some()
+                && let Ok(_only_subscription) = siblings.suspect_turn.try_lock()
+            {
+                let _guard = TurnGuard(Arc::clone(&self.context), Arc::clone(&self.shards), Arc::clone(&self.requests));
+                if self.take_turns().await.is_err() {
+                    self.shards.all().iter().for_each(|shard| shard.give_up_crash_search());
+                }
+                since = Instant::now();
+            }
+            sleep_until(next_recheck(since, Instant::now())).await;
+        }
+        let (stream, consumer) = (&self.context.stream, &self.context.consumer);
+        tracing::info!(%stream, %consumer, "the search for a record that ends the program is over");
+    }
+
+    /// Advances the searches, and notes new successes. Returns whether any shard is still searching.
+    fn check(&mut self) -> bool {
+        let (shards, now) = (self.shards.all(), Instant::now());
+        let successes = shards.iter().map(|shard| shard.successes()).sum();
+        if self.successes.replace(successes).is_some_and(|before| before < successes) {
+            self.succeeded_at = Some(now);
+        }
+        shards.iter().filter(|shard| shard.check_crash_groups(now)).count() > 0
+    }
+
+    /// Returns a suspect whose pause is over. One that is new goes first, since its success may spare a probe.
+    fn next_suspect(&self) -> Option<(Arc<Shard>, Suspect)> {
+        let now = Instant::now();
+        let shards = self.shards.all().into_iter().filter(|shard| shard.probe_lease(now).is_some());
+        let waiting = shards.filter_map(|shard| shard.suspect().map(|suspect| (shard, suspect)));
+        waiting.filter(|(_, suspect)| suspect.not_before <= now).min_by_key(|(_, suspect)| suspect.is_known)
+    }
+
+    async fn wait_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), TimedOut> {
+        let since = Instant::now();
+        loop {
+            self.check();
+            if is_done(self) {
+                return Ok(());
+            }
+            if since.elapsed() >= SOLO_WAIT_LIMIT {
+                return Err(TimedOut);
+            }
+            sleep_until(next_recheck(since, Instant::now())).await;
+        }
+    }
+
+    async fn take_turns(&mut self) -> Result<(), TimedOut> {
+        while let Some((shard, suspect)) = self.next_suspect() {
+            self.context.pipeline.set_turn(Some(shard.serial));
+            shard.wake();
+            self.wait_until(|turns| {
+                turns.context.pipeline.due_drops.next_due().is_none()
+                    && turns.shards.all().iter().all(|shard| shard.in_flight_count() == 0)
+            })
+            .await?;
+            lock(&self.requests).is_exclusive = true;
+            self.deliver_alone(&shard, &suspect).await?;
+            // Let the shard present its next record, so that the other shards need not be drained again for it.
+            sleep(MIN_RECHECK_INTERVAL).await;
+            lock(&self.requests).is_exclusive = false;
+        }
+        Ok(())
+    }
+
+    /// Delivers the `suspect`, and waits until the program has outlived it.
+    async fn deliver_alone(&mut self, shard: &Arc<Shard>, suspect: &Suspect) -> Result<(), TimedOut> {
+        let mut has_evidence = self.succeeded_at.is_some_and(|at| at.elapsed() < MAX_EVIDENCE_AGE);
+        if !has_evidence && suspect.may_probe {
+            match self.probe_with_acked_record(shard).await? {
+                // Before an exactly-once sink, that was the drop of a filter.
+                ProbeOutcome::Acked => has_evidence = !self.context.settings.resumes_from_sink(),
+                ProbeOutcome::StoppedBeforeSink => {
+                    let record = AckedRecord { number: suspect.number.clone(), part: None };
+                    self.probe((shard, TurnStep::DryRun), shard, record).await?;
+                }
+                ProbeOutcome::None | ProbeOutcome::Failed => {}
+            }
+        }
+        // The lease may have ended meanwhile, and a new one may have another suspect.
+        if shard.suspect().as_ref() != Some(suspect) {
+            return Ok(());
+        }
+        shard.on_turn_step(TurnStep::Delivery { has_evidence });
+        self.wait_until(|_| !shard.is_suspect_out() || shard.has_failed_record()).await?;
+        if shard.is_suspect_out() {
+            sleep(DROP_CONFIRMATION_DELAY).await;
+            shard.on_suspect_survived();
+        }
+        Ok(())
+    }
+
+    /// Delivers an acknowledged record again, on behalf of the suspect of `shard`. The shard's own record is preferred.
+    async fn probe_with_acked_record(&mut self, shard: &Arc<Shard>) -> Result<ProbeOutcome, TimedOut> {
+        let (context, now) = (&self.context, Instant::now());
+        if context.settings.position_sink == PositionSink::User && !context.pipeline.stops_probes() {
+            context.warn_of_missing_probe(&shard.id, "the sink stores positions without `process` or `process_chunks`");
+            return Ok(ProbeOutcome::None);
+        }
+        let mut shards = [Arc::clone(shard)].into_iter().chain(self.shards.all());
+        let Some((origin, record)) = shards.find_map(|origin| {
+            let record = origin.probe_lease(now).and_then(|_| origin.probe_record())?;
+            Some((origin, record))
+        }) else {
+            context.warn_of_missing_probe(&shard.id, "this instance knows of no acknowledged record");
+            return Ok(ProbeOutcome::None);
+        };
+        self.probe((shard, TurnStep::Probe), &origin, record).await
+    }
+
+    /// Delivers the `acked` record of `origin` as a probe, once the row of `shard` has the mark for `step`.
+    async fn probe(
+        &mut self,
+        (shard, step): (&Shard, TurnStep),
+        origin: &Arc<Shard>,
+        acked: AckedRecord,
+    ) -> Result<ProbeOutcome, TimedOut> {
+        let read = read_record(Arc::clone(&self.context), origin.id.clone(), acked.number);
+        let read = AbortOnDropHandle::new(tokio::spawn(read)).await.unwrap_or_else(|error| Err(error.to_string()));
+        let is_too_old = |arrived_at| self.context.check_max_age(arrived_at, Instant::now()).is_some();
+        let record = match read {
+            Ok(record) if !is_too_old(record.arrived_at) => record,
+            unusable => {
+                let cause = unusable.err().unwrap_or_else(|| "the record is older than `max_age`".to_owned());
+                self.context.warn_of_missing_probe(&shard.id, &cause);
+                return Ok(ProbeOutcome::None);
+            }
+        };
+        shard.on_turn_step(step);
+        self.wait_until(|_| shard.is_crash_mark_stored()).await?;
+        let Some(lease) = origin.probe_lease(Instant::now()) else { return Ok(ProbeOutcome::None) };
+        let stage = ResequenceStage::SINK;
+        let target = ProbeTarget { function: UserFunction::ManuallySettlingCode(stage), stage, needs_drain: true };
+        let probe = Arc::new(Probe { shard: origin.id.clone(), part: acked.part, target, frontier: lease.frontier });
+        let sent = Arc::downgrade(&probe);
+        origin.take_probe_outcome();
+        lock(&self.requests).probe = Some(Delivery::from_probe(Arc::clone(origin), lease, record, probe));
+        self.wait_until(|_| sent.strong_count() == 0).await?;
+        let outcome = origin.take_probe_outcome();
+        // The probe may have been dropped by an error that has yet to end the pipeline.
+        let may_end = outcome == ProbeOutcome::Failed || self.context.settings.acks_on_drop();
+        sleep(if may_end { DROP_CONFIRMATION_DELAY } else { Duration::ZERO }).await;
+        Ok(outcome)
+    }
+}

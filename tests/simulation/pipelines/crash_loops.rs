@@ -1,0 +1,204 @@
+//! A record that keeps ending the program becomes a dead letter, and no other record does (A18).
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use tokio::time::{Instant, sleep, timeout};
+
+use self::world::{Fate, Program, Shape, Trouble, World};
+use crate::{
+    Health, Stall,
+    simulation::model::harness::{CapturedLogs, millis, range, seconds},
+    util::mutex::lock,
+};
+
+mod drawn;
+mod world;
+
+const STARTS_PER_RECORD: usize = 15;
+
+fn with_records(program: Program, records: usize) -> Arc<World> {
+    let world = World::new(&["a"], program);
+    world.harness.kinesis.put("a", records);
+    world
+}
+
+/// Runs the processes until all `records` are written or set aside, and checks that only `poison` is set aside.
+async fn finish(world: &Arc<World>, instances: u64, records: usize, poison: &[&str]) {
+    let has_finished = world.supervise(instances, world.has_finished(records, seconds(1_500))).await;
+    let (program, rows) = (world.program, world.rows().await);
+    assert_eq!(world.letters(), poison, "{program:?}, {} starts", world.starts());
+    assert!(has_finished, "{program:?}");
+    assert!(!program.shape.is_exactly_once() || rows.len() + poison.len() == records, "{program:?}");
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn a_record_that_ends_any_pipeline_is_set_aside() {
+    for shape in Shape::ALL {
+        for (fate, acks_on_drop) in [(Fate::FailsLookup, false), (Fate::FailsLookup, true), (Fate::Aborts, false)] {
+            let world = with_records(Program { acks_on_drop, ..Program::of(shape) }, 300);
+            world.poison(&["a150"], fate);
+            finish(&world, 1, 300, &["a150"]).await;
+            assert!(world.starts() <= STARTS_PER_RECORD, "{:?}, {fate:?}: {}", world.program, world.starts());
+            let reason = "the program ended while it handled the record, in 5 attempts";
+            assert_eq!(lock(&world.state).letters["a150"], reason);
+        }
+    }
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn two_such_records_in_a_row_are_set_aside_by_three_instances_on_both_sides_of_a_split() {
+    for shape in [Shape::Loop, Shape::Chunks, Shape::Table, Shape::Archive, Shape::CustomSink] {
+        let world = with_records(Program::of(shape), 100);
+        world.harness.kinesis.split("a", ["b", "c"]);
+        world.harness.kinesis.put_aggregate("b", 50);
+        world.harness.kinesis.put("c", 50);
+        let poison = ["a98", "a99", "b0:20", "b0:21"];
+        world.poison(&poison, Fate::Aborts);
+        finish(&world, 3, 200, &poison).await;
+        assert!(world.starts() <= 3 + 4 * 10, "{shape:?}: {}", world.starts());
+    }
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn the_record_is_found_far_beyond_the_checkpoint() {
+    let world = with_records(Program { lookup: 0, ..Program::of(Shape::Concurrent) }, 9_000);
+    world.poison(&["a8765"], Fate::Aborts);
+    finish(&world, 1, 9_000, &["a8765"]).await;
+    assert!(world.starts() <= STARTS_PER_RECORD, "{}", world.starts());
+}
+
+// A18, Z1
+#[tokio::test(start_paused = true)]
+async fn a_second_record_is_set_aside_although_the_sink_resumes_at_the_first() {
+    let world = with_records(Program::of(Shape::Table), 10);
+    world.poison(&["a10", "a9"], Fate::Aborts);
+    let test = async {
+        assert!(world.has_finished(10, seconds(900)).await);
+        sleep(seconds(600)).await;
+        world.harness.kinesis.put("a", 5);
+        assert!(world.has_finished(15, seconds(900)).await);
+    };
+    world.supervise(1, test).await;
+    assert_eq!(world.letters(), ["a10", "a9"]);
+}
+
+// A18, B3
+#[tokio::test(start_paused = true)]
+async fn the_first_record_of_a_shard_needs_a_record_of_another_as_evidence() {
+    let (world, logs) = (World::new(&["a", "b"], Program::of(Shape::Loop)), CapturedLogs::new());
+    world.harness.kinesis.put("a", 10);
+    world.poison(&["a0"], Fate::FailsLookup);
+    assert!(!world.supervise(1, world.has_finished(1, seconds(300))).await);
+    assert!(!logs.with("this instance knows of no acknowledged record").is_empty());
+    world.harness.kinesis.put("b", 1);
+    finish(&world, 1, 11, &["a0"]).await;
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn no_trouble_of_an_hour_costs_a_dead_letter() {
+    let troubles = [
+        Trouble::SinkIsDown,
+        Trouble::AbortsInEveryLookup,
+        Trouble::AbortsInSecondLookup,
+        Trouble::KilledAfter(0),
+        Trouble::KilledAtWork(150),
+        Trouble::KilledAtWork(350),
+    ];
+    for (shape, trouble) in [Shape::Loop, Shape::Chunks, Shape::Folds, Shape::Table]
+        .iter()
+        .flat_map(|shape| troubles.map(|it| (*shape, it)))
+    {
+        let world = with_records(Program { lookup: 200, releases: false, ..Program::of(shape) }, 5);
+        let test = async {
+            sleep(seconds(20)).await;
+            world.set_trouble(trouble);
+            world.harness.kinesis.put("a", 100);
+            sleep(seconds(3_600)).await;
+            world.set_trouble(Trouble::None);
+        };
+        world.supervise(1, test).await;
+        finish(&world, 1, 105, &[]).await;
+    }
+}
+
+// A18, E9
+#[tokio::test(start_paused = true)]
+async fn after_an_outage_many_shards_soon_run_as_usual() {
+    let shards: Vec<String> = (b'a'..=b't').map(|letter| char::from(letter).to_string()).collect();
+    let world = World::new(&Vec::from_iter(shards.iter().map(String::as_str)), Program::of(Shape::Chunks));
+    shards.iter().for_each(|shard| world.harness.kinesis.put(shard, 500));
+    world.set_trouble(Trouble::SinkIsDown);
+    let test = async {
+        sleep(seconds(300)).await;
+        world.set_trouble(Trouble::None);
+        let since = Instant::now();
+        assert!(world.has_finished(10_000, seconds(60)).await, "after {:?}", since.elapsed());
+        sleep(seconds(10)).await;
+        assert!(lock(&world.state).last.as_ref().unwrap().1.snapshot().health().is_ok());
+    };
+    world.supervise(1, test).await;
+    for shard in &shards {
+        assert_eq!(world.harness.row(shard).await.unwrap().crash_loop(), None, "{shard}");
+    }
+    assert_eq!(world.letters(), [""; 0]);
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn neither_deploys_nor_kills_give_up_a_record_that_is_being_retried() {
+    for trouble in [Trouble::ClosedAfter(3_000), Trouble::KilledAtWork(20_000)] {
+        let world = with_records(Program::of(Shape::Loop), 20);
+        lock(&world.state).refused.insert("a5".into());
+        world.set_trouble(trouble);
+        for _ in 0..20 {
+            world.run_process().await;
+        }
+        let counted = world.harness.row("a").await.unwrap().crash_loop();
+        assert_eq!((world.letters().len(), counted.is_some()), (0, trouble != Trouble::ClosedAfter(3_000)));
+    }
+}
+
+// A18, L8
+#[tokio::test(start_paused = true)]
+async fn without_dead_letters_the_log_the_health_and_the_row_name_the_suspect() {
+    let program = Program { has_dead_letters: false, lookup: 500, ..Program::of(Shape::Loop) };
+    let (world, logs) = (with_records(program, 40), CapturedLogs::new());
+    world.poison(&["a20"], Fate::Aborts);
+    for _ in 0..20 {
+        world.run_process().await;
+    }
+    let named = logs.with("the program has ended while it handled this record alone");
+    assert!(!named.is_empty() && named.iter().all(|line| line.contains("sequence_number=a20")), "{named:?}");
+    assert_eq!(BTreeSet::from_iter(world.rows().await), BTreeSet::from_iter(range("a", 0..20)));
+    let state = world.harness.row("a").await.unwrap().crash_loop().unwrap();
+    assert!(state.to_string().contains("the suspect is the record after the checkpoint"), "{state}");
+    let looked_up = lock(&world.state).looked_up.len();
+    let health = async {
+        while lock(&world.state).looked_up.len() == looked_up {
+            sleep(millis(10)).await;
+        }
+        lock(&world.state).last.as_ref().unwrap().1.snapshot().health()
+    };
+    let health = world.supervise(1, health).await;
+    assert!(matches!(health, Health::Stalled(Stall::CrashLoop { state, .. }) if state.suspects == 1), "{health}");
+}
+
+// A18, A4
+#[tokio::test(start_paused = true)]
+async fn a_healthy_program_stores_no_count_and_a_single_crash_costs_one_write() {
+    let world = with_records(Program::of(Shape::Loop), 10);
+    let checkpoints = || lock(&world.state).last.as_ref().unwrap().0.table.checkpoints("a").len();
+    world.set_trouble(Trouble::ClosedAfter(30_000));
+    let mut writes = Vec::new();
+    for is_killed in [false, false, true, false, false] {
+        world.harness.kinesis.put("a", 10);
+        _ = timeout(seconds(if is_killed { 20 } else { 60 }), world.run_process()).await;
+        assert_eq!(world.harness.row("a").await.unwrap().crash_loop(), None);
+        writes.push(checkpoints());
+    }
+    assert_eq!(writes[1..], [1, 1, 2, 1]);
+}
