@@ -213,8 +213,8 @@ pub(crate) const FINAL_WRITES_DELAY: Duration = Duration::from_secs(2);
 /// How long a lease searches for such a record, and waits for a failing one among the suspects.
 pub(crate) const CRASH_SEARCH_LIMIT: Duration = Duration::from_mins(2);
 
-/// The pause before a suspect's second attempt, which doubles with each further one. It is not `retry_backoff`, because
-/// a short pause would take a program that ends at a fixed time for one that the record ends.
+/// The pause before a suspect's first two attempts, which doubles with each further one. It is not `retry_backoff`,
+/// because a short pause would take a program that ends at a fixed time for one that the record ends.
 pub(crate) const INITIAL_SUSPECT_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const MAX_SUSPECT_PAUSE: Duration = Duration::from_secs(16);
 

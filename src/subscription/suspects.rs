@@ -113,6 +113,7 @@ impl Turns {
                 let _guard = TurnGuard(Arc::clone(&self.context), Arc::clone(&self.shards), Arc::clone(&self.requests));
                 if self.take_turns().await.is_err() {
                     self.shards.all().iter().for_each(|shard| shard.give_up_crash_search());
+                    _ = self.wait_until(|turns| turns.shards.all().iter().all(|it| it.is_crash_mark_stored())).await;
                 }
                 since = Instant::now();
             }
@@ -196,7 +197,8 @@ impl Turns {
             sleep(DROP_CONFIRMATION_DELAY).await;
             shard.on_suspect_survived();
         }
-        Ok(())
+        // Until the row says so, the suspect would be blamed for any other record that ends the program.
+        self.wait_until(|_| shard.is_crash_mark_stored()).await
     }
 
     /// Delivers an acknowledged record again, on behalf of the suspect of `shard`. The shard's own record is preferred.

@@ -3,6 +3,7 @@
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "a failed helper fails the test")]
 
+mod crash_loops;
 mod failover;
 mod glue;
 mod mixed;

@@ -23,7 +23,7 @@ fn quake(id: i64) -> String {
 }
 
 /// A record in which the Kinesis Producer Library has aggregated these quakes.
-fn aggregate(ids: Range<i64>) -> Vec<u8> {
+pub(crate) fn aggregate(ids: Range<i64>) -> Vec<u8> {
     let mut message = b"\x0a\x03key".to_vec();
     for data in ids.map(quake) {
         let length = u8::try_from(data.len()).unwrap();

@@ -135,7 +135,7 @@ impl Shard {
             {
                 return decision;
             }
-            if !term.crashes.is_clear()
+            if !(term.crashes.is_clear() && term.is_crash_mark_stored())
                 && let Some(decision) = self.check_crash_search(term, tracker, (number, arrived_at), now)
             {
                 return decision;

@@ -100,6 +100,8 @@ pub(crate) struct LeaseTerm {
     checkpointer: Checkpointer,
     pub(super) sink: SinkPositionTracker,
     pub(super) crashes: CrashSearch,
+    /// Whether the row holds the last change of the `crash/1` mark. No record is delivered until it does.
+    is_crash_mark_stored: bool,
     /// `None` without `remember_acks`.
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
@@ -149,6 +151,7 @@ impl LeaseTerm {
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkPositionTracker::from_marks(&marks),
             crashes: CrashSearch::default(),
+            is_crash_mark_stored: true,
             acks: settings
                 .remembers_acks()
                 .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
@@ -266,14 +269,15 @@ impl LeaseTerm {
     pub(super) fn sync_crash_mark(&mut self) -> bool {
         let has_changed = self.crashes.take_changed();
         if has_changed {
-            self.had_marks = true;
+            (self.had_marks, self.is_crash_mark_stored) = (true, false);
             self.checkpointer.mark_dirty();
         }
         has_changed
     }
 
+    #[inline]
     pub(super) fn is_crash_mark_stored(&self) -> bool {
-        self.crashes.is_clear() || self.checkpointer.is_start_stored()
+        self.is_crash_mark_stored
     }
 
     /// Decides whether this lease counts as one without progress, if it is about to be released. `has_crashed` means
@@ -505,7 +509,7 @@ impl LeaseTerm {
         }
         // Write even if the checkpoint is unchanged: inherited acks need the new epoch, and a seek must remove all
         // acks.
-        if self.acks.is_some() && self.had_marks {
+        if self.acks.is_some() && self.had_marks || !self.is_crash_mark_stored {
             self.checkpointer.mark_dirty();
         }
         mem::take(&mut self.stop).cancel();
@@ -736,6 +740,7 @@ impl LeaseTerm {
         let StoreOp::Save(checkpoint, end_offset) = store_op else { return };
         self.saved_at = sent_at;
         self.checkpointer.on_saved(checkpoint, is_current.then_some(*end_offset));
+        self.is_crash_mark_stored |= self.checkpointer.is_start_stored();
         if let Some(acks) = &mut self.acks {
             acks.on_saved();
         }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::world::{Fate, Program, Shape, Trouble, World};
@@ -117,7 +118,7 @@ async fn no_trouble_of_an_hour_costs_a_dead_letter() {
             sleep(seconds(20)).await;
             world.set_trouble(trouble);
             world.harness.kinesis.put("a", 100);
-            sleep(seconds(3_600)).await;
+            sleep(seconds(scaled(240, 3_600))).await;
             world.set_trouble(Trouble::None);
         };
         world.supervise(1, test).await;

@@ -266,7 +266,8 @@ impl CrashSearch {
             }
             let may_probe = limit.is_some() && !self.mark.goes_first;
             // A program that ends at a fixed time after its start cannot hit the record after each of these pauses.
-            let pause = if may_probe && attempts > 0 {
+            // They also give the other shards time to provide evidence.
+            let pause = if may_probe {
                 exponential_backoff(INITIAL_SUSPECT_PAUSE, MAX_SUSPECT_PAUSE, attempts)
             } else {
                 Duration::ZERO

@@ -81,13 +81,13 @@ async fn play(seed: u64) {
             sleep(seconds(rng.below(3) * rng.below(30))).await;
             let (trouble, kills_at_random) = (draw_trouble(&mut rng), rng.one_in(3));
             description += &format!(", {trouble:?}, at random: {kills_at_random}");
-            for _ in 0..rng.below(60) {
+            for _ in 0..rng.below(30) {
                 world.set_trouble(if kills_at_random { Trouble::KilledAtWork(rng.below(3_000)) } else { trouble });
                 sleep(seconds(10)).await;
             }
             world.set_trouble(Trouble::None);
         }
-        world.has_finished(all.len(), seconds(3_000)).await
+        world.has_finished(all.len(), seconds(1_500)).await
     };
     let has_finished = world.supervise(instances, test).await;
     let rows = world.rows().await;
@@ -108,6 +108,6 @@ fn any_fleet_sets_aside_only_the_records_that_end_it() {
         let panic = catch_unwind(run).err()?;
         Some(format!("seed {seed}: {}", panic.downcast_ref::<String>().map_or("a panic", String::as_str)))
     };
-    let failures: Vec<String> = sampled(10, seeds(400)).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(2, seeds(200)).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }

@@ -14,10 +14,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::super::steps::{Bucket, Item, Items, Transactions, files, split, write};
+use super::super::steps::{Bucket, Item, Items, Transactions, files, split};
 use crate::{
-    Batch, DeadLetter, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, StatsHandle, Subscription,
-    TryChunkStreamExt,
+    Batch, BatchFailures, DeadLetter, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, StatsHandle,
+    Subscription, TryChunkStreamExt,
     database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
@@ -294,7 +294,11 @@ impl Process {
             if self.write_or_abort(batch.payloads()).is_err() {
                 pending::<()>().await;
             }
-            write(table, &batch).await
+            for to in batch.sink_positions() {
+                let rows = batch.iter().filter(|row| row.shard() == to.shard());
+                table.write(&to, rows.map(|row| (row.sink_position(), row.payload().clone())).collect())?;
+            }
+            Ok::<_, &str>(BatchFailures::none())
         };
         match program.shape {
             Shape::Table | Shape::TableOfParts => {
@@ -374,6 +378,11 @@ impl World {
             () = process.is_dead.cancelled() => {}
             result = pipeline => sleep(seconds((self.program.releases || result.is_ok()).into())).await,
         }
+        let rows = join_all(["a", "b", "c", "x", "y"].map(|shard| self.harness.row(shard))).await;
+        let marks: Vec<_> =
+            rows.into_iter().flatten().filter_map(|row| Some(format!("{}: {}", row.checkpoint?, row.quiet?))).collect();
+        let last = lock(&self.state).looked_up.iter().rev().take(3).cloned().collect::<Vec<_>>();
+        println!("{} ms: {} has ended after {last:?}: {marks:?}", self.harness.millis(), process.instance.owner);
     }
 
     /// Restarts each of `instances` processes a second after its end, for as long as `test` takes.
