@@ -553,8 +553,8 @@ impl KinesisStream {
     /// nacked after the subscription closes or is dropped. In the second case, the next start delivers the record
     /// again, regardless of its attempts.
     ///
-    /// The limit on attempts therefore does not stop a record that kills the process: the record is redelivered after
-    /// every restart. Only the handler can stop such a record.
+    /// Only a record that keeps ending the program has its attempts counted in the lease row. With dead letters, it is
+    /// set aside after this many, but at least three. See [`CrashLoop`](crate::CrashLoop).
     ///
     /// # Outages
     ///
