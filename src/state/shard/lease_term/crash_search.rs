@@ -7,7 +7,7 @@
 //!
 //! **The search delivers the records in groups.** The row names each group before it is out, and the next group waits
 //! until it is settled. The next lease divides the last group into smaller ones. So three leases find one record among
-//! 32,768, and a false alarm costs each lease at most 32 pauses.
+//! 32,768. If all of them pass, the lease may have ended for another cause, so the search goes on with larger groups.
 
 use std::mem;
 
@@ -106,12 +106,21 @@ enum Group {
 struct Search {
     /// The largest number of records in a group.
     step: u32,
-    /// The search is over once the records below this offset are settled.
+    /// The groups grow once the records below this offset are settled.
     until: u64,
+    /// The size to which they grow, or `None` if the search is over then.
+    next_step: Option<u32>,
     began_at: Instant,
     /// The attempts that the current suspect had used before this lease.
     attempts_before: u32,
+    /// The inherited `goes_first`, while the suspect is that of the last lease.
+    went_first: Option<bool>,
     group: Group,
+}
+
+/// Returns the size of the groups that follow once this many `suspects` have passed.
+fn step_after(suspects: u32) -> Option<u32> {
+    [GROUPS, GROUPS.pow(2)].into_iter().find(|step| suspects <= *step)
 }
 
 #[derive(Debug, Default)]
@@ -215,8 +224,8 @@ impl CrashSearch {
             let available = u32::try_from(next.available).unwrap_or(u32::MAX);
             let suspects = search.step.min(available).max(1);
             self.mark.state = CrashLoop { leases: self.leases_before.saturating_add(1), suspects, attempts: 0 };
-            (self.mark.first, self.mark.goes_first) = (Some(RecordDigest::of(next.number)), false);
-            search.attempts_before = 0;
+            // A single record is named only in its turn. Until then, it has no part in an end of the program.
+            (self.mark.first, self.mark.goes_first) = ((suspects > 1).then(|| RecordDigest::of(next.number)), false);
             search.group = if suspects == 1 {
                 let suspect =
                     Suspect { number: next.number.clone(), is_known: false, may_probe: false, not_before: now };
@@ -256,12 +265,16 @@ impl CrashSearch {
             suspects => suspects,
         };
         let (step, until) = (suspects.div_ceil(GROUPS), first.offset + u64::from(suspects));
-        let mut search = Search { step, until, began_at: now, attempts_before: attempts, group: Group::Settled };
+        let (next_step, went_first) = (step_after(suspects), (suspects == 1).then_some(self.mark.goes_first));
+        let attempts_before = if suspects == 1 { attempts } else { 0 };
+        let mut search =
+            Search { step, until, next_step, began_at: now, attempts_before, went_first, group: Group::Settled };
         let limit = settings.retries.max_attempts.filter(|_| settings.retries.has_dead_letters());
         let admission = (suspects == 1).then(|| {
             if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) {
                 // The next record goes alone too, which saves a second search if it ends the program as well.
-                (search.until, search.group) = (until + 1, Group::Out { end: until, unsettled: 1, since: now });
+                (search.until, search.next_step) = (until + 1, None);
+                search.group = Group::Out { end: until, unsettled: 1, since: now };
                 return Admission::GiveUp(attempts);
             }
             let may_probe = limit.is_some() && !self.mark.goes_first;
@@ -293,32 +306,39 @@ impl CrashSearch {
         };
         self.mark.state.leases = self.leases_before.saturating_add(1);
         self.mark.state.attempts = search.attempts_before.saturating_add(uses_attempt.into());
-        (self.mark.goes_first, self.has_changed) = (goes_first, true);
+        (self.mark.first, self.mark.goes_first) = (Some(RecordDigest::of(&suspect.number)), goes_first);
+        self.has_changed = true;
         if let TurnStep::Delivery { .. } = step {
             search.group = Group::Out { end: offset + 1, unsettled: 0, since: now };
         }
     }
 
-    /// Takes back the suspect's current attempt, because the program has outlived it.
+    /// Takes back what the suspect's turn has put in the mark, because the program has outlived it.
     pub(crate) fn on_survived(&mut self) {
-        if let Phase::Searching(search) = &self.phase
-            && self.mark.state.attempts > search.attempts_before
-        {
-            (self.mark.state.attempts, self.has_changed) = (search.attempts_before, true);
+        let Phase::Searching(search) = &self.phase else { return };
+        if self.mark.state.suspects == 1 {
+            let before = self.mark.clone();
+            self.mark.state.attempts = search.attempts_before;
+            self.mark.goes_first = search.went_first.unwrap_or(false);
+            self.mark.first.take_if(|_| search.went_first.is_none());
+            self.has_changed |= self.mark != before;
         }
     }
 
-    /// Closes a group that is settled, and ends a search that has passed all suspects or takes too long.
+    /// Closes a group that is settled, and ends a search that has passed its largest groups or takes too long.
     pub(crate) fn check(&mut self, settled: Settled, now: Instant) {
         let Phase::Searching(search) = &mut self.phase else { return };
         match &mut search.group {
             Group::Out { end, .. } if settled.end_offset >= *end => {
                 if settled.end_offset >= search.until {
-                    return self.clear();
+                    let Some(step) = search.next_step else { return self.clear() };
+                    (search.step, search.next_step) = (step, step_after(step * GROUPS));
+                    search.until = settled.end_offset + u64::from(step * GROUPS);
                 }
-                search.group = Group::Settled;
-                self.has_changed |= mem::take(&mut self.mark.state.attempts) > 0;
-                search.attempts_before = 0;
+                (search.group, search.attempts_before, search.went_first) = (Group::Settled, 0, None);
+                // The checkpoint of this write passes a single suspect, before another record can end the program.
+                self.has_changed |= self.mark.state.suspects == 1;
+                self.on_survived();
             }
             Group::Out { unsettled, since, .. } => {
                 if mem::replace(unsettled, settled.unsettled) != settled.unsettled {

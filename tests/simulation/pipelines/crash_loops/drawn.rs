@@ -10,7 +10,7 @@ use super::{
     STARTS_PER_RECORD,
     world::{Fate, Program, Shape, Trouble, World},
 };
-use crate::simulation::model::harness::seconds;
+use crate::{simulation::model::harness::seconds, util::mutex::lock};
 
 fn draw_program(rng: &mut Rng) -> Program {
     Program {
@@ -90,6 +90,8 @@ async fn play(seed: u64) {
         world.has_finished(all.len(), seconds(1_500)).await
     };
     let has_finished = world.supervise(instances, test).await;
+    // The last subscription refers to the world, which would never be freed.
+    lock(&world.state).last = None;
     let rows = world.rows().await;
     assert_eq!(BTreeSet::from_iter(world.letters()), poison, "{description}");
     assert!(has_finished, "not finished: {description}");

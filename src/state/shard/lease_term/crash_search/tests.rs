@@ -70,13 +70,15 @@ fn only_an_end_of_the_program_keeps_the_count_and_the_attempt() {
 
 // A18
 #[test]
-fn a_search_ends_after_its_suspects_at_a_new_record_or_when_a_group_is_stuck() {
+fn a_search_ends_after_its_largest_groups_at_a_new_record_or_when_a_group_is_stuck() {
     let (now, settled) = (Instant::now(), |end_offset| Settled { end_offset, unsettled: 0, has_failed_record: false });
     let mut search = CrashSearch::new(mark(5, 64, 0), true, None);
-    for offset in (0..64).step_by(2) {
-        let admissions = [0, 1, 2].map(|next| admit(&mut search, (offset + next, offset + next), 5));
-        assert_eq!(admissions, [Admission::Deliver, Admission::Deliver, Admission::Wait]);
-        search.check(settled(offset + 2), now);
+    let mut offset = 0;
+    for size in [2, 1_024].into_iter().flat_map(|size| [size; 32]) {
+        let admissions = [0, size - 1, size].map(|next| admit(&mut search, (offset + next, offset + next), 5));
+        assert_eq!(admissions, [Admission::Deliver, Admission::Deliver, Admission::Wait], "{offset}");
+        offset += size;
+        search.check(settled(offset), now);
     }
     assert!(search.is_clear() && search.mark().is_none());
 
