@@ -218,6 +218,10 @@ pub(crate) const CRASH_SEARCH_LIMIT: Duration = Duration::from_mins(2);
 pub(crate) const INITIAL_SUSPECT_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const MAX_SUSPECT_PAUSE: Duration = Duration::from_secs(16);
 
+/// A program that polls this long after a suspect has failed or was dropped has outlived it. Any kill before then
+/// counts against the suspect, so this is shorter than [`DROP_CONFIRMATION_DELAY`].
+pub(crate) const SURVIVAL_DELAY: Duration = Duration::from_millis(100);
+
 /// How long the success of another record shows that the program works.
 pub(crate) const MAX_EVIDENCE_AGE: Duration = Duration::from_secs(10);
 

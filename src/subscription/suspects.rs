@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{
     config::{
         position_sink::PositionSink,
-        timing::{DROP_CONFIRMATION_DELAY, MAX_EVIDENCE_AGE, MIN_RECHECK_INTERVAL, SOLO_WAIT_LIMIT},
+        timing::{DROP_CONFIRMATION_DELAY, MAX_EVIDENCE_AGE, MIN_RECHECK_INTERVAL, SOLO_WAIT_LIMIT, SURVIVAL_DELAY},
     },
     delivery::{Delivery, probe::Probe, step::next_recheck},
     reading::reread::read_record,
@@ -191,10 +191,11 @@ impl Turns {
         if shard.suspect().as_ref() != Some(suspect) {
             return Ok(());
         }
-        shard.on_turn_step(TurnStep::Delivery { has_evidence });
-        self.wait_until(|_| !shard.is_suspect_out() || shard.has_failed_record()).await?;
+        shard.on_turn_step(TurnStep::Delivery { has_evidence, is_first: self.successes == Some(0) });
+        let is_dropped = |turns: &Self| turns.context.pipeline.due_drops.next_due().is_some();
+        self.wait_until(|turns| !shard.is_suspect_out() || shard.has_failed_record() || is_dropped(turns)).await?;
         if shard.is_suspect_out() {
-            sleep(DROP_CONFIRMATION_DELAY).await;
+            sleep(SURVIVAL_DELAY).await;
             shard.on_suspect_survived();
         }
         // Until the row says so, the suspect would be blamed for any other record that ends the program.

@@ -707,7 +707,9 @@ impl LeaseTerm {
         let StoreOp::Save(checkpoint, end_offset) = store_op else { return None };
         let is_final_write = self.is_due_to_leave(tracker, now);
         let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
-        let mark = self.acks.as_mut()?.prepare_mark(mark_context, self.held.epoch, tracker, is_final_write)?;
+        let acks = self.acks.as_mut()?;
+        let reserved = self.crashes.mark().map_or(0, |crashes| crashes.add_to_acks(&"".into()).as_str().len());
+        let mark = acks.prepare_mark(mark_context, self.held.epoch, tracker, is_final_write, reserved)?;
         self.had_marks = true;
         self.checkpointer.resumes_at(*end_offset).then_some(mark)
     }

@@ -230,8 +230,9 @@ async fn drops_that_count_are_remembered_behind_an_unsettled_record() {
     let [first, second, third, fourth] = take(&mut subscription, 4).await.try_into().unwrap();
     drop((second, third));
     within(&mut subscription, seconds(3)).await;
-    drop((fourth, subscription, first));
+    drop((fourth, subscription));
     sleep(seconds(1)).await;
+    drop(first);
     assert_eq!(Vec::from_iter(left(&harness, reliable().remember_acks()).await), ["a0", "a3"]);
 }
 

@@ -77,7 +77,8 @@ pub(crate) enum TurnStep {
     /// The suspect as a probe, which does not reach the sink.
     DryRun,
     /// The suspect itself. An end of the program uses an attempt only if another record has just succeeded.
-    Delivery { has_evidence: bool },
+    /// `is_first` means that none has succeeded in this subscription at all.
+    Delivery { has_evidence: bool, is_first: bool },
 }
 
 /// How far a shard has settled its records.
@@ -302,7 +303,7 @@ impl CrashSearch {
             TurnStep::Probe => (false, true),
             TurnStep::DryRun => (true, false),
             // A program that always ends at its second record passes the suspect if that goes first once.
-            TurnStep::Delivery { has_evidence } => (has_evidence, has_evidence && !suspect.is_known),
+            TurnStep::Delivery { has_evidence, is_first } => (has_evidence, !is_first && !suspect.is_known),
         };
         self.mark.state.leases = self.leases_before.saturating_add(1);
         self.mark.state.attempts = search.attempts_before.saturating_add(uses_attempt.into());

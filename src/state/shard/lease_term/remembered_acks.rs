@@ -99,16 +99,18 @@ impl RememberedAcks {
     /// lists the settled records after the checkpoint, so that the next owner can skip them. Returns `None` if there
     /// are no acks to list.
     ///
-    /// `is_final_write` means that the lease is released after this write, which allows a larger mark.
+    /// `is_final_write` means that the lease is released after this write, which allows a larger mark. Other marks
+    /// take `reserved_bytes` of its size.
     pub(super) fn prepare_mark(
         &mut self,
         mark_context: AckMarkContext<'_>,
         epoch: u64,
         tracker: &Tracker,
         is_final_write: bool,
+        reserved_bytes: usize,
     ) -> Option<QuietMark> {
         let from = tracker.watermark().map_or(0, |mark| mark.end_offset);
-        let limit = if is_final_write { MAX_FINAL_MARK_BYTES } else { MAX_MARK_BYTES };
+        let limit = if is_final_write { MAX_FINAL_MARK_BYTES } else { MAX_MARK_BYTES } - reserved_bytes;
         let runs = self.runs(tracker).into_iter();
         let EncodedAckMark { mark, truncated } =
             if self.is_withdrawn { EncodedAckMark::default() } else { encode(mark_context, epoch, from, runs, limit) };
