@@ -28,6 +28,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+pub(crate) mod crashes;
 mod empty_sink;
 pub(crate) mod fixed_stream;
 pub(crate) mod gone_parent;

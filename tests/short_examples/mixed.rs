@@ -1,8 +1,8 @@
 //! Today's programs beside examples of the last release. `.ci/run mixed` builds those, and runs these tests.
 
-use std::{collections::VecDeque, env};
+use std::{collections::VecDeque, env, ops::Range};
 
-use kinesis_stream::{DynamoDbLeaseStore, prelude::*};
+use kinesis_stream::{DynamoDbLeaseStore, LeaseStore, prelude::*};
 use kinesis_stream_testing::{DynamoDb, Emulator};
 use rustix::process::Signal;
 use serde_json::json;
@@ -104,4 +104,48 @@ async fn the_last_release_and_a_reset_invalidate_remembered_acks() {
         let ids: String = timeout(Duration::from_mins(1), ids.try_collect()).await.unwrap().unwrap();
         assert_eq!(ids, expected, "{between}");
     }
+}
+
+// A18
+#[tokio::test]
+#[ignore = "needs the worker of the last release"]
+async fn the_last_release_takes_over_from_a_crash_loop_and_hands_back() {
+    let (kinesis, table) = (Emulator::start(), DynamoDb::start());
+    kinesis.create_stream("orders", 1).await;
+    table.create_table("leases", "leaseKey").await;
+    let put = |ids: Range<u32>| kinesis.put_all("orders", ids.map(|id| (id.to_string(), id.to_string())));
+    put(0..6).await;
+    let leases = || DynamoDbLeaseStore::new("leases").unwrap().endpoint(table.endpoint()).test_credentials();
+    let row = async || leases().leases("worker", "orders").await.unwrap().remove(0);
+    // Returns the orders that it has handled before it fails at the order `bad`.
+    let run = async |bad: &str| {
+        let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().lease_store(leases());
+        let broker = broker.consumer("worker").connect().await.unwrap();
+        let mut orders = broker.subscribe(KinesisStream::reliable("orders").stop_at_tip()).await.unwrap();
+        let mut handled = String::new();
+        while let Some(order) = orders.try_next().await.unwrap().filter(|order| order.payload() != bad) {
+            handled.push(char::from(order.payload()[0]));
+            order.ack();
+        }
+        drop(orders);
+        _ = broker.shutdown().await;
+        handled
+    };
+    for _ in 0..7 {
+        run("3").await;
+    }
+    assert_eq!(row().await.crash_loop().map(|state| state.suspects), Some(1));
+
+    let folder = Folder::new();
+    let mut command = folder.command("released-worker", &kinesis);
+    command.args(["--journal", "--stream", "orders", "--table", "leases", "--consumer", "worker"]);
+    command.args(["--endpoint", &kinesis.endpoint(), "--dynamodb-endpoint", &table.endpoint()]);
+    let worker = command.spawn().unwrap();
+    let done = || folder.lines("released-worker.out").iter().filter(|line| line.contains("done")).count();
+    eventually("the last release has handled the rest", async || done() >= 3).await;
+    stop(worker, Signal::TERM).await;
+    assert_eq!(done(), 3);
+
+    put(6..9).await;
+    assert_eq!((run("").await.as_str(), row().await.crash_loop()), ("678", None));
 }

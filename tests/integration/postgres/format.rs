@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
-    self,
+    self, crashes,
     fixed_stream::{self, Shards},
     gone_parent, marks, modes, recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
@@ -211,6 +211,15 @@ async fn a_lease_table_keeps_its_first_start_and_its_acks_in_either_unit() {
         restore(&site, modes::RELEASE, "leases", "{table}").await;
         modes::check(site.store, mode).await;
     }
+}
+
+// A18
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_lease_table_keeps_its_count_of_crashes() {
+    let site = Site::new().await;
+    restore(&site, crashes::RELEASE, "leases", "{table}").await;
+    crashes::check(site.store).await;
 }
 
 // H7, Z1

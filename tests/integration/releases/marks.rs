@@ -59,7 +59,7 @@ impl Served {
         Duration::from_secs(CREATED) + interval * record
     }
 
-    fn now(self) -> Duration {
+    pub(super) fn now(self) -> Duration {
         Duration::from_secs(CREATED) + Duration::from_mins(self.minute)
     }
 
