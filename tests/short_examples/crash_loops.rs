@@ -141,7 +141,7 @@ async fn get_past(instances: usize, is_exactly_once: bool, fails: &[i64], aborts
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes; .ci/run short-examples runs it"]
 async fn supervised_processes_get_past_the_records_that_end_them() {
-    let results = join_all([
+    let results = join_all(vec![
         get_past(1, false, &[55], &[]),
         get_past(1, false, &[], &[55]),
         get_past(3, false, &[55, 56], &[155]),

@@ -100,8 +100,6 @@ pub(crate) struct LeaseTerm {
     checkpointer: Checkpointer,
     pub(super) sink: SinkPositionTracker,
     pub(super) crashes: CrashSearch,
-    /// Whether the row holds the last change of the `crash/1` mark. No record is delivered until it does.
-    is_crash_mark_stored: bool,
     /// `None` without `remember_acks`.
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
@@ -151,7 +149,6 @@ impl LeaseTerm {
             checkpointer: Checkpointer::new(row.checkpoint.clone()),
             sink: SinkPositionTracker::from_marks(&marks),
             crashes: CrashSearch::default(),
-            is_crash_mark_stored: true,
             acks: settings
                 .remembers_acks()
                 .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
@@ -269,7 +266,7 @@ impl LeaseTerm {
     pub(super) fn sync_crash_mark(&mut self) -> bool {
         let has_changed = self.crashes.take_changed();
         if has_changed {
-            (self.had_marks, self.is_crash_mark_stored) = (true, false);
+            (self.had_marks, self.crashes.awaits_write) = (true, true);
             self.checkpointer.mark_dirty();
         }
         has_changed
@@ -277,7 +274,7 @@ impl LeaseTerm {
 
     #[inline]
     pub(super) fn is_crash_mark_stored(&self) -> bool {
-        self.is_crash_mark_stored
+        !self.crashes.awaits_write
     }
 
     /// Decides whether this lease counts as one without progress, if it is about to be released. `has_crashed` means
@@ -509,7 +506,7 @@ impl LeaseTerm {
         }
         // Write even if the checkpoint is unchanged: inherited acks need the new epoch, and a seek must remove all
         // acks.
-        if self.acks.is_some() && self.had_marks || !self.is_crash_mark_stored {
+        if self.acks.is_some() && self.had_marks || self.crashes.awaits_write {
             self.checkpointer.mark_dirty();
         }
         mem::take(&mut self.stop).cancel();
@@ -709,7 +706,7 @@ impl LeaseTerm {
         let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
         let acks = self.acks.as_mut()?;
         let reserved = self.crashes.mark().map_or(0, |crashes| crashes.add_to_acks(&"".into()).as_str().len());
-        let mark = acks.prepare_mark(mark_context, self.held.epoch, tracker, is_final_write, reserved)?;
+        let mark = acks.prepare_mark((mark_context, self.held.epoch), tracker, is_final_write, reserved)?;
         self.had_marks = true;
         self.checkpointer.resumes_at(*end_offset).then_some(mark)
     }
@@ -742,7 +739,7 @@ impl LeaseTerm {
         let StoreOp::Save(checkpoint, end_offset) = store_op else { return };
         self.saved_at = sent_at;
         self.checkpointer.on_saved(checkpoint, is_current.then_some(*end_offset));
-        self.is_crash_mark_stored |= self.checkpointer.is_start_stored();
+        self.crashes.awaits_write &= !self.checkpointer.is_start_stored();
         if let Some(acks) = &mut self.acks {
             acks.on_saved();
         }

@@ -132,7 +132,9 @@ impl Shard {
                 }
                 OpenCause::Reposition => {
                     term.discard_acks(AfterDiscard::Continue);
-                    term.crashes = CrashSearch::default();
+                    term.crashes.clear();
+                    term.crashes.set_probe(None);
+                    term.sync_crash_mark();
                     term.sink.on_repositioned(&checkpoint);
                     inner.last_seek =
                         (!checkpoint.is_end()).then(|| term.reposition_to(checkpoint.clone(), generation));

@@ -35,7 +35,7 @@ pub(crate) async fn check(store: impl LeaseStore) {
         );
         let answer = |op, request: &Value| Ok(SERVED.answer(op, request));
         let records = Box::pin(delivered::<u32>(SERVED.now(), answer, Arc::clone(&store), consumer, stream)).await;
-        assert_eq!(records, Vec::from_iter(first..=20), "{consumer}");
+        assert_eq!(records, (first..=20).collect::<Vec<_>>(), "{consumer}");
         assert!(letters.try_iter().eq((7..first).map(|number| number.to_string())), "{consumer}");
         assert_eq!(state().await, None, "{consumer}");
     }

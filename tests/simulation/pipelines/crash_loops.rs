@@ -130,8 +130,10 @@ async fn no_trouble_of_an_hour_costs_a_dead_letter() {
 #[tokio::test(start_paused = true)]
 async fn after_an_outage_many_shards_soon_run_as_usual() {
     let shards: Vec<String> = (b'a'..=b't').map(|letter| char::from(letter).to_string()).collect();
-    let world = World::new(&Vec::from_iter(shards.iter().map(String::as_str)), Program::of(Shape::Chunks));
-    shards.iter().for_each(|shard| world.harness.kinesis.put(shard, 500));
+    let world = World::new(&shards.iter().map(String::as_str).collect::<Vec<_>>(), Program::of(Shape::Chunks));
+    for shard in &shards {
+        world.harness.kinesis.put(shard, 500);
+    }
     world.set_trouble(Trouble::SinkIsDown);
     let test = async {
         sleep(seconds(300)).await;

@@ -150,6 +150,8 @@ pub(crate) struct CrashSearch {
     /// The service's time at the take, in Unix milliseconds.
     taken_at: Option<i64>,
     has_changed: bool,
+    /// Whether the row lacks the last change of the mark. No record is delivered until it has it.
+    pub(super) awaits_write: bool,
 }
 
 impl CrashSearch {
@@ -157,7 +159,7 @@ impl CrashSearch {
         let mark = mark.unwrap_or_default();
         let leases_before = mark.state.leases;
         let phase = if was_abandoned || leases_before > 0 { Phase::Inherited { was_abandoned } } else { Phase::Clear };
-        Self { phase, mark, leases_before, taken_at, has_changed: false }
+        Self { phase, mark, leases_before, taken_at, has_changed: false, awaits_write: false }
     }
 
     /// Returns whether records can be delivered without asking [`admit`](Self::admit).

@@ -103,8 +103,7 @@ impl RememberedAcks {
     /// take `reserved_bytes` of its size.
     pub(super) fn prepare_mark(
         &mut self,
-        mark_context: AckMarkContext<'_>,
-        epoch: u64,
+        (mark_context, epoch): (AckMarkContext<'_>, u64),
         tracker: &Tracker,
         is_final_write: bool,
         reserved_bytes: usize,

@@ -80,7 +80,7 @@ async fn play(seed: u64) {
         for _ in 0..troubles {
             sleep(seconds(rng.below(3) * rng.below(30))).await;
             let (trouble, kills_at_random) = (draw_trouble(&mut rng), rng.one_in(3));
-            description += &format!(", {trouble:?}, at random: {kills_at_random}");
+            description = format!("{description}, {trouble:?}, at random: {kills_at_random}");
             for _ in 0..rng.below(30) {
                 world.set_trouble(if kills_at_random { Trouble::KilledAtWork(rng.below(3_000)) } else { trouble });
                 sleep(seconds(10)).await;

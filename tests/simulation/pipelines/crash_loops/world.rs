@@ -405,7 +405,7 @@ impl World {
     /// `limit`.
     pub(super) async fn has_finished(&self, records: usize, limit: Duration) -> bool {
         let finished = async {
-            while BTreeSet::from_iter(self.rows().await.into_iter().chain(self.letters())).len() < records {
+            while self.rows().await.into_iter().chain(self.letters()).collect::<BTreeSet<_>>().len() < records {
                 sleep(seconds(2)).await;
             }
         };

@@ -10,6 +10,7 @@ fn number(offset: u64) -> ExtendedSequenceNumber {
 }
 
 /// A mark whose first record is number 0.
+#[expect(clippy::unnecessary_wraps, reason = "the tables also have rows without a mark")]
 fn mark(leases: u32, suspects: u32, attempts: u32) -> Option<CrashMark> {
     let (state, first) = (CrashLoop { leases, suspects, attempts }, Some(RecordDigest::of(&number(0))));
     Some(CrashMark { state, first, ..CrashMark::default() })
