@@ -218,9 +218,12 @@ pub(crate) const CRASH_SEARCH_LIMIT: Duration = Duration::from_mins(2);
 pub(crate) const INITIAL_SUSPECT_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) const MAX_SUSPECT_PAUSE: Duration = Duration::from_secs(16);
 
-/// A program that polls this long after a suspect has failed or was dropped has outlived it. Any kill before then
-/// counts against the suspect, so this is shorter than [`DROP_CONFIRMATION_DELAY`].
+/// A program that polls this long after a suspect was nacked, or acknowledged by a drop, has outlived it. Any kill
+/// before then counts against the suspect, so this is shorter than [`DROP_CONFIRMATION_DELAY`].
 pub(crate) const SURVIVAL_DELAY: Duration = Duration::from_millis(100);
+
+/// The same for a suspect whose drop is a failure. That is a failed attempt, however the program ends afterwards.
+pub(crate) const SURVIVAL_DELAY_AFTER_DROP: Duration = Duration::from_secs(5);
 
 /// How long the success of another record shows that the program works.
 pub(crate) const MAX_EVIDENCE_AGE: Duration = Duration::from_secs(10);

@@ -28,6 +28,7 @@ use crate::{
         queues::due_drops::{DueDrop, HeldDelivery},
     },
     types::commit::Commit,
+    util::mutex::lock,
 };
 
 /// A handle for settling one delivery, without its payload.
@@ -244,6 +245,7 @@ impl Acker {
     /// running. `is_panic` is `true` if a panic caused the drop.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         self.note_drop();
+        *lock(&self.delivered.handle.state.context.pipeline.failed_by_drop_at) = Some(Instant::now());
         let (nack, reason) =
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
         let consequence = match self.delivered.nack(nack, reason, RetryLocation::Subscription) {

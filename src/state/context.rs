@@ -534,6 +534,9 @@ impl SubscriptionContext {
     /// Deliveries in flight can still be settled during the drain. If `cause` carries an error, the stream yields that
     /// error before it ends.
     pub(crate) fn close_because(&self, cause: &CloseCause) {
+        if self.lifecycle.is_running() && self.pipeline.has_recent_drop(Instant::now()) {
+            self.pipeline.is_closed_after_drop.store(true, Ordering::Relaxed);
+        }
         // After any other cause, a poll is no sign that the program goes on: a step may be finishing after an error.
         if !matches!(cause, CloseCause::Request | CloseCause::Signal) {
             self.pipeline.due_drops.abandon();

@@ -236,8 +236,8 @@ impl Merge {
     }
 
     /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page for
-    /// a later turn, skips a record that an earlier owner acknowledged, sets aside one that ends the program, or drops a
-    /// stale page. If the acks that an earlier owner stored do not match the shard's records, it discards those acks.
+    /// a later turn, skips a record that an earlier owner acknowledged, sets aside one that ends the program, or drops
+    /// a stale page. If the acks that an earlier owner stored do not match the shard's records, it discards those acks.
     #[cold]
     fn on_delivery_denied(&mut self, decision: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };

@@ -13,13 +13,19 @@ use std::{
     task::Context,
 };
 
-use tokio::time::{Duration, Instant, sleep, sleep_until};
+use tokio::{
+    runtime::{self, Handle},
+    time::{Duration, Instant, sleep, sleep_until},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     config::{
         position_sink::PositionSink,
-        timing::{DROP_CONFIRMATION_DELAY, MAX_EVIDENCE_AGE, MIN_RECHECK_INTERVAL, SOLO_WAIT_LIMIT, SURVIVAL_DELAY},
+        timing::{
+            DROP_CONFIRMATION_DELAY, MAX_EVIDENCE_AGE, MIN_RECHECK_INTERVAL, SOLO_WAIT_LIMIT, SURVIVAL_DELAY,
+            SURVIVAL_DELAY_AFTER_DROP,
+        },
     },
     delivery::{Delivery, probe::Probe, step::next_recheck},
     reading::reread::read_record,
@@ -36,6 +42,7 @@ use crate::{
 #[derive(Default)]
 struct Requests {
     probe: Option<Delivery>,
+    probes_sent: u64,
     /// Whether the pipeline is empty, and has to stay so except for the suspect.
     is_exclusive: bool,
 }
@@ -83,14 +90,35 @@ impl Suspects {
 /// The pipeline has not settled its records in time, as when a combinator waits for a full chunk.
 struct TimedOut;
 
-/// Keeps the other shards from delivering until it is dropped.
-struct TurnGuard(Arc<SubscriptionContext>, Arc<Shards>, Arc<Mutex<Requests>>);
+/// The runtimes in which a suspect has its turn. All subscriptions of a program end together, so their searches run in
+/// step, and one's record would be blamed for another's. Programs under test share a process, but not a runtime.
+static BUSY_RUNTIMES: Mutex<Vec<runtime::Id>> = Mutex::new(Vec::new());
+
+/// Keeps the other shards from delivering, and other subscriptions from taking turns, until it is dropped.
+struct TurnGuard {
+    runtime: runtime::Id,
+    context: Arc<SubscriptionContext>,
+    shards: Arc<Shards>,
+    requests: Arc<Mutex<Requests>>,
+}
+
+impl TurnGuard {
+    /// Returns `None` while another subscription takes turns.
+    fn try_new(Turns { context, shards, requests, .. }: &Turns) -> Option<Self> {
+        let (runtime, mut busy) = (Handle::current().id(), lock(&BUSY_RUNTIMES));
+        (!busy.contains(&runtime)).then(|| {
+            busy.push(runtime);
+            Self { runtime, context: Arc::clone(context), shards: Arc::clone(shards), requests: Arc::clone(requests) }
+        })
+    }
+}
 
 impl Drop for TurnGuard {
     fn drop(&mut self) {
-        self.0.pipeline.set_turn(None);
-        lock(&self.2).is_exclusive = false;
-        self.1.all().iter().for_each(|shard| shard.wake());
+        lock(&BUSY_RUNTIMES).retain(|busy| *busy != self.runtime);
+        self.context.pipeline.set_turn(None);
+        lock(&self.requests).is_exclusive = false;
+        self.shards.all().iter().for_each(|shard| shard.wake());
     }
 }
 
@@ -105,12 +133,11 @@ struct Turns {
 
 impl Turns {
     async fn run(mut self) {
-        let (siblings, mut since) = (Arc::clone(self.context.siblings()), Instant::now());
+        let mut since = Instant::now();
         while self.check() {
             if self.next_suspect().is_some()
-                && let Ok(_only_subscription) = siblings.suspect_turn.try_lock()
+                && let Some(_guard) = TurnGuard::try_new(&self)
             {
-                let _guard = TurnGuard(Arc::clone(&self.context), Arc::clone(&self.shards), Arc::clone(&self.requests));
                 if self.take_turns().await.is_err() {
                     self.shards.all().iter().for_each(|shard| shard.give_up_crash_search());
                     _ = self.wait_until(|turns| turns.shards.all().iter().all(|it| it.is_crash_mark_stored())).await;
@@ -130,7 +157,7 @@ impl Turns {
         if self.successes.replace(successes).is_some_and(|before| before < successes) {
             self.succeeded_at = Some(now);
         }
-        shards.iter().filter(|shard| shard.check_crash_groups(now)).count() > 0
+        shards.iter().filter(|shard| shard.check_crash_groups(self.succeeded_at, now)).count() > 0
     }
 
     /// Returns a suspect whose pause is over. One that is new goes first, since its success may spare a probe.
@@ -148,7 +175,7 @@ impl Turns {
             if is_done(self) {
                 return Ok(());
             }
-            if since.elapsed() >= SOLO_WAIT_LIMIT {
+            if self.succeeded_at.unwrap_or(since).max(since).elapsed() >= SOLO_WAIT_LIMIT {
                 return Err(TimedOut);
             }
             sleep_until(next_recheck(since, Instant::now())).await;
@@ -191,11 +218,14 @@ impl Turns {
         if shard.suspect().as_ref() != Some(suspect) {
             return Ok(());
         }
-        shard.on_turn_step(TurnStep::Delivery { has_evidence, is_first: self.successes == Some(0) });
+        let records_before = self.successes.unwrap_or(0) + lock(&self.requests).probes_sent;
+        shard.on_turn_step(TurnStep::Delivery { has_evidence, records_before });
         let is_dropped = |turns: &Self| turns.context.pipeline.due_drops.next_due().is_some();
         self.wait_until(|turns| !shard.is_suspect_out() || shard.has_failed_record() || is_dropped(turns)).await?;
         if shard.is_suspect_out() {
-            sleep(SURVIVAL_DELAY).await;
+            // Without `ack_on_drop()`, a drop is a failure, which the program may still report before it ends.
+            let has_failed_by_drop = self.context.pipeline.has_recent_drop(Instant::now());
+            sleep(if has_failed_by_drop { SURVIVAL_DELAY_AFTER_DROP } else { SURVIVAL_DELAY }).await;
             shard.on_suspect_survived();
         }
         // Until the row says so, the suspect would be blamed for any other record that ends the program.
@@ -246,6 +276,7 @@ impl Turns {
         let probe = Arc::new(Probe { shard: origin.id.clone(), part: acked.part, target, frontier: lease.frontier });
         let sent = Arc::downgrade(&probe);
         origin.take_probe_outcome();
+        lock(&self.requests).probes_sent += 1;
         lock(&self.requests).probe = Some(Delivery::from_probe(Arc::clone(origin), lease, record, probe));
         self.wait_until(|_| sent.strong_count() == 0).await?;
         let outcome = origin.take_probe_outcome();

@@ -22,9 +22,11 @@ impl SubscriptionContext {
         match self.lifecycle.cause() {
             None | Some(CloseCause::Failed(_) | CloseCause::Rejections(_) | CloseCause::ReachedStop) => false,
             Some(CloseCause::Dropped { .. } | CloseCause::InputFailed) => true,
-            // A program may lend the subscription to its pipeline, and close it after that has failed.
+            // A program may lend the subscription, or poll it in another task, and close it after a failure.
             Some(CloseCause::Request | CloseCause::Signal | CloseCause::HandleEnded | CloseCause::InputMovedOn) => {
-                self.pipeline.has_unseen_drop.load(Relaxed) || self.pipeline.due_drops.has_unconfirmed()
+                self.pipeline.has_unseen_drop.load(Relaxed)
+                    || self.pipeline.is_closed_after_drop.load(Relaxed)
+                    || self.pipeline.due_drops.has_unconfirmed()
             }
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    config::timing::{MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
+    config::timing::{DROP_CONFIRMATION_DELAY, MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
     state::{
         lifecycle::input_end::InputEnd,
         progress::{stage::ResequenceStage, tracker::AckedRecord},
@@ -17,6 +17,7 @@ use crate::{
         waiting_shards::WaitingShards,
     },
     types::id::ShardId,
+    util::mutex::lock,
 };
 
 /// The shape of the pipeline and the work in flight in it. Used to decide when to flush, settle and end.
@@ -40,6 +41,10 @@ pub(crate) struct PipelineState {
     pub(crate) due_drops: DueDrops,
     /// Whether a delivery was dropped without an outcome, and the stream has not been polled since.
     pub(crate) has_unseen_drop: AtomicBool,
+    /// When a delivery was last nacked because it was dropped.
+    pub(crate) failed_by_drop_at: Mutex<Option<Instant>>,
+    /// Whether the close has begun right after that.
+    pub(crate) is_closed_after_drop: AtomicBool,
     /// Whether a shard may be searching for a record that ends the program (A18). Only the stream changes this.
     pub(crate) has_crash_search: AtomicBool,
     /// One more than the serial number of the only shard that may deliver, or 0 if all may.
@@ -74,6 +79,11 @@ impl PipelineState {
     /// Returns the highest resequencing stage that any delivery has reached.
     pub(crate) fn reached_stage(&self) -> ResequenceStage {
         ResequenceStage(self.last_stage.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether a delivery was nacked by a drop so recently that its error may still be on its way.
+    pub(crate) fn has_recent_drop(&self, now: Instant) -> bool {
+        lock(&self.failed_by_drop_at).is_some_and(|at| now - at < DROP_CONFIRMATION_DELAY)
     }
 
     /// Lets only the shard with this serial number deliver new records, or all shards for `None`.

@@ -65,8 +65,6 @@ struct WaitingRead {
 #[derive(Debug)]
 pub(crate) struct SiblingSubscriptions {
     pub(crate) endpoints: Arc<Endpoints>,
-    /// Held by the subscription whose suspect is out, so that no record of another stream is blamed for it (A18).
-    pub(crate) suspect_turn: tokio::sync::Mutex<()>,
     started_at: Instant,
     /// The requests collected for the next batched read. `None` if no batch is being collected.
     pending_batch: Mutex<Option<Vec<WaitingRead>>>,
@@ -96,7 +94,6 @@ impl Default for SiblingSubscriptions {
     fn default() -> Self {
         Self {
             endpoints: Arc::default(),
-            suspect_turn: tokio::sync::Mutex::default(),
             started_at: Instant::now(),
             pending_batch: Mutex::default(),
             shares: Mutex::default(),

@@ -86,37 +86,32 @@ impl Shard {
 
     /// Changes the crash search of the current lease, if any. Then requests the write that this needs, and lets a
     /// waiting record try again.
-    fn update_crash_search<T>(&self, update: impl FnOnce(&mut CrashSearch, Settled) -> T) -> Option<T> {
-        let (result, has_opened) = self.with_lock_and_wake(|inner| {
-            let tracker = &inner.tracker;
-            let settled = Settled {
-                end_offset: tracker.watermark().map_or(0, |watermark| watermark.end_offset),
-                unsettled: tracker.unsettled_count(),
-                has_failed_record: inner.watch.failed_records.any_open(tracker),
-            };
-            let result = inner.term.as_mut().filter(|term| !term.is_leaving()).map(|term| {
-                let result = update(&mut term.crashes, settled);
+    fn update_crash_search(&self, update: impl FnOnce(&mut CrashSearch)) {
+        let has_opened = self.with_lock_and_wake(|inner| {
+            if let Some(term) = inner.term.as_mut().filter(|term| !term.is_leaving()) {
+                update(&mut term.crashes);
                 term.sync_crash_mark();
-                result
-            });
-            (result, inner.open_crash_gate())
+            }
+            inner.open_crash_gate()
         });
         if has_opened {
             self.wake();
         }
-        result
     }
 
     /// Advances the shard's search by the records that were settled and the time that has passed. Returns whether the
-    /// search goes on.
-    pub(crate) fn check_crash_groups(&self, now: Instant) -> bool {
-        let is_searching =
-            self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.crashes.searching().is_some()));
-        let check = |search: &mut CrashSearch, settled| {
-            search.check(settled, now);
-            search.searching().is_some()
-        };
-        is_searching && self.update_crash_search(check) == Some(true)
+    /// shard was searching. `succeeded_at` is the time of the subscription's last success.
+    pub(crate) fn check_crash_groups(&self, succeeded_at: Option<Instant>, now: Instant) -> bool {
+        let settled = self.with_lock(|inner| {
+            inner.term.as_ref().filter(|term| !term.is_leaving())?.crashes.searching()?;
+            let end_offset = inner.tracker.watermark().map_or(0, |watermark| watermark.end_offset);
+            Some(Settled {
+                end_offset,
+                succeeded_at,
+                has_failed_record: inner.watch.failed_records.any_open(&inner.tracker),
+            })
+        });
+        settled.inspect(|settled| self.update_crash_search(|search| search.check(*settled, now))).is_some()
     }
 
     /// Returns the record that waits for its turn, unless the shard is being left.
@@ -126,17 +121,17 @@ impl Shard {
 
     /// See [`CrashSearch::on_turn_step`].
     pub(crate) fn on_turn_step(&self, step: TurnStep) {
-        self.update_crash_search(|search, _| search.on_turn_step(step, Instant::now()));
+        self.update_crash_search(|search| search.on_turn_step(step, Instant::now()));
     }
 
     /// See [`CrashSearch::on_survived`].
     pub(crate) fn on_suspect_survived(&self) {
-        self.update_crash_search(|search, _| search.on_survived());
+        self.update_crash_search(CrashSearch::on_survived);
     }
 
     /// See [`CrashSearch::give_up_search`].
     pub(crate) fn give_up_crash_search(&self) {
-        self.update_crash_search(|search, _| search.give_up_search());
+        self.update_crash_search(CrashSearch::give_up_search);
     }
 
     /// Returns whether the suspect is allowed out and is not settled yet.

@@ -603,9 +603,7 @@ impl LeaseTerm {
         self.suspended_in_call = false;
         if let StoreOp::Save(_, end_offset) = store_op {
             self.checkpointer.on_save_sent();
-            if *end_offset > 0 {
-                self.crashes.on_checkpoint_moved();
-            }
+            self.crashes.on_checkpoint(*end_offset);
         }
         // A quiet period is relative to the row's checkpoint. `on_save_sent` has just made that checkpoint unknown, so
         // a save carries no quiet period.
@@ -671,7 +669,7 @@ impl LeaseTerm {
         self.complete_marks(acks, acked.or(mark), store_op, tracker)
     }
 
-    /// Returns the text for a write: the remembered `acks` or else the `other` marks, after the marks that precede them.
+    /// Returns the text for a write: the remembered `acks` or else the `other` marks, with the origin and the crashes.
     fn complete_marks(
         &mut self,
         acks: Option<QuietMark>,

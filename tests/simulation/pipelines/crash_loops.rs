@@ -1,14 +1,19 @@
 //! A record that keeps ending the program becomes a dead letter, and no other record does (A18).
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    sync::{Arc, Mutex},
+};
 
+use futures::{TryStreamExt, future::try_join};
 use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::world::{Fate, Program, Shape, Trouble, World};
 use crate::{
-    Health, Stall,
-    simulation::model::harness::{CapturedLogs, millis, range, seconds},
+    DeadLetter, Delivery, Health, KinesisError, Stall,
+    simulation::model::harness::{CapturedLogs, Harness, millis, name, range, reliable, seconds},
     util::mutex::lock,
 };
 
@@ -204,4 +209,61 @@ async fn a_healthy_program_stores_no_count_and_a_single_crash_costs_one_write() 
         writes.push(checkpoints());
     }
     assert_eq!(writes[1..], [1, 1, 2, 1]);
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn a_record_of_one_consumer_is_not_blamed_for_that_of_another_in_the_same_process() {
+    let (harness, letters) = (Harness::new(&["a"]), Arc::new(Mutex::new(Vec::new())));
+    harness.kinesis.put("a", 300);
+    for start in 0..STARTS_PER_RECORD {
+        let instance = harness.instance(&start.to_string());
+        let consume = async |consumer: &'static str, takes, bad| {
+            let letters = Arc::clone(&letters);
+            let stream = reliable().consumer(consumer).dead_letter_with(move |letter: DeadLetter| {
+                lock(&letters).push(format!("{consumer} {}", letter.record().sequence_number()));
+                ready(Ok::<_, KinesisError>(()))
+            });
+            let handle = async |record: Delivery| {
+                sleep(millis(takes)).await;
+                (name(&record) != bad).then(|| record.ack()).ok_or_else(|| KinesisError::invalid("record", "bad"))
+            };
+            instance.subscribe(stream).await.try_for_each(handle).await
+        };
+        _ = timeout(seconds(60), Box::pin(try_join(consume("x", 20, "a5"), consume("y", 30, "none")))).await;
+        sleep(seconds(1)).await;
+    }
+    assert_eq!(*lock(&letters), ["x a5"]);
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn the_record_is_found_although_its_groups_wait_behind_the_backlog_of_other_shards() {
+    let shards = ["a", "b", "c", "d", "e", "f"];
+    let (harness, letters) = (Harness::new(&shards), Arc::new(Mutex::new(0)));
+    for shard in shards {
+        harness.kinesis.put(shard, 10_000);
+    }
+    let run = async |start: usize| {
+        let letters = Arc::clone(&letters);
+        let stream = reliable().dead_letter_with(move |_| {
+            *lock(&letters) += 1;
+            ready(Ok::<_, KinesisError>(()))
+        });
+        let mut batches = harness.instance(&start.to_string()).subscribe(stream).await.batches(500).unwrap();
+        while let Some(batch) = batches.try_next().await.unwrap() {
+            sleep(millis(20) * u32::try_from(batch.len()).unwrap()).await;
+            if batch.iter().any(|record| name(record) == "a150") {
+                break;
+            }
+            batch.ack();
+        }
+    };
+    for start in 0..STARTS_PER_RECORD {
+        if *lock(&letters) == 0 {
+            _ = timeout(seconds(600), Box::pin(run(start))).await;
+            sleep(seconds(1)).await;
+        }
+    }
+    assert_eq!(*lock(&letters), 1);
 }

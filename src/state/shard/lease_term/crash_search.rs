@@ -77,8 +77,8 @@ pub(crate) enum TurnStep {
     /// The suspect as a probe, which does not reach the sink.
     DryRun,
     /// The suspect itself. An end of the program uses an attempt only if another record has just succeeded.
-    /// `is_first` means that none has succeeded in this subscription at all.
-    Delivery { has_evidence: bool, is_first: bool },
+    /// `records_before` counts all successes and probes of this subscription.
+    Delivery { has_evidence: bool, records_before: u64 },
 }
 
 /// How far a shard has settled its records.
@@ -86,7 +86,8 @@ pub(crate) enum TurnStep {
 pub(crate) struct Settled {
     /// A checkpoint may cover the records below this offset.
     pub(crate) end_offset: u64,
-    pub(crate) unsettled: usize,
+    /// When any shard of the subscription has last had a success.
+    pub(crate) succeeded_at: Option<Instant>,
     pub(crate) has_failed_record: bool,
 }
 
@@ -95,10 +96,9 @@ enum Group {
     /// The last group is settled, and the next record begins a new one.
     Settled,
     AwaitsTurn(Suspect, u64),
-    /// The records below the offset `end` may be delivered. `unsettled` records have been unsettled `since` then.
+    /// The records below the offset `end` may be delivered `since` this time.
     Out {
         end: u64,
-        unsettled: usize,
         since: Instant,
     },
 }
@@ -133,8 +133,10 @@ enum Phase {
     Inherited {
         was_abandoned: bool,
     },
-    /// Records are delivered as usual, until the checkpoint moves.
-    Counting,
+    /// Records are delivered as usual, and the mark stays until the checkpoint reaches this offset.
+    Counting {
+        until: u64,
+    },
     Searching(Box<Search>),
     /// The lease is being released, and the mark is final.
     Left,
@@ -224,6 +226,10 @@ impl CrashSearch {
                 self.clear();
                 return Admission::Deliver;
             }
+            if now - search.began_at >= CRASH_SEARCH_LIMIT {
+                self.give_up_search();
+                return Admission::Deliver;
+            }
             let available = u32::try_from(next.available).unwrap_or(u32::MAX);
             let suspects = search.step.min(available).max(1);
             self.mark.state = CrashLoop { leases: self.leases_before.saturating_add(1), suspects, attempts: 0 };
@@ -235,7 +241,7 @@ impl CrashSearch {
                 Group::AwaitsTurn(suspect, next.offset)
             } else {
                 self.has_changed = true;
-                Group::Out { end: next.offset + u64::from(suspects), unsettled: 0, since: now }
+                Group::Out { end: next.offset + u64::from(suspects), since: now }
             };
         }
         if self.may_admit(next.offset) { Admission::Deliver } else { Admission::Wait }
@@ -258,7 +264,7 @@ impl CrashSearch {
                 self.clear_mark();
                 if self.leases_before > 0 {
                     (self.mark.state.leases, self.mark.first) = (self.leases_before + 1, Some(digest));
-                    (self.phase, self.has_changed) = (Phase::Counting, true);
+                    (self.phase, self.has_changed) = (Phase::Counting { until: first.offset + 1 }, true);
                 }
                 return None;
             }
@@ -274,10 +280,10 @@ impl CrashSearch {
             Search { step, until, next_step, began_at: now, attempts_before, went_first, group: Group::Settled };
         let limit = settings.retries.max_attempts.filter(|_| settings.retries.has_dead_letters());
         let admission = (suspects == 1).then(|| {
-            if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) {
+            if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) && !self.mark.goes_first {
                 // The next record goes alone too, which saves a second search if it ends the program as well.
                 (search.until, search.next_step) = (until + 1, None);
-                search.group = Group::Out { end: until, unsettled: 1, since: now };
+                search.group = Group::Out { end: until, since: now };
                 return Admission::GiveUp(attempts);
             }
             let may_probe = limit.is_some() && !self.mark.goes_first;
@@ -304,15 +310,22 @@ impl CrashSearch {
             // If the probe ends the program, the suspect must get its chance without one.
             TurnStep::Probe => (false, true),
             TurnStep::DryRun => (true, false),
-            // A program that always ends at its second record passes the suspect if that goes first once.
-            TurnStep::Delivery { has_evidence, is_first } => (has_evidence, !is_first && !suspect.is_known),
+            // A probe makes the suspect the second record, so it also needs an attempt at another place: the program
+            // may end at any second record.
+            TurnStep::Delivery { has_evidence, records_before } => match search.went_first {
+                Some(went_first) => (has_evidence, went_first && records_before == 1),
+                None => (has_evidence, records_before > 0),
+            },
         };
         self.mark.state.leases = self.leases_before.saturating_add(1);
         self.mark.state.attempts = search.attempts_before.saturating_add(uses_attempt.into());
         (self.mark.first, self.mark.goes_first) = (Some(RecordDigest::of(&suspect.number)), goes_first);
         self.has_changed = true;
         if let TurnStep::Delivery { .. } = step {
-            search.group = Group::Out { end: offset + 1, unsettled: 0, since: now };
+            if suspect.is_known {
+                search.began_at = now;
+            }
+            search.group = Group::Out { end: offset + 1, since: now };
         }
     }
 
@@ -343,33 +356,31 @@ impl CrashSearch {
                 self.has_changed |= self.mark.state.suspects == 1;
                 self.on_survived();
             }
-            Group::Out { unsettled, since, .. } => {
-                if mem::replace(unsettled, settled.unsettled) != settled.unsettled {
-                    *since = now;
-                }
-                // A record that fails without ending the program needs time to use its attempts.
-                if now - *since >= if settled.has_failed_record { CRASH_SEARCH_LIMIT } else { SOLO_WAIT_LIMIT } {
+            // The turn of a known suspect has its own limits, and is what all earlier leases have led to.
+            Group::AwaitsTurn(suspect, _) if suspect.is_known => {}
+            _ if now - search.began_at >= CRASH_SEARCH_LIMIT => self.give_up_search(),
+            // A record that fails without ending the program needs time to use its attempts.
+            Group::Out { since, .. } if !settled.has_failed_record => {
+                if now - settled.succeeded_at.unwrap_or(*since).max(*since) >= SOLO_WAIT_LIMIT {
                     self.give_up_search();
                 }
             }
-            Group::Settled | Group::AwaitsTurn(..) if now - search.began_at >= CRASH_SEARCH_LIMIT => {
-                self.give_up_search();
-            }
-            Group::Settled | Group::AwaitsTurn(..) => {}
+            Group::Settled | Group::AwaitsTurn(..) | Group::Out { .. } => {}
         }
     }
 
     /// Lets the records pass as usual for the rest of this lease, and blames none of them.
     pub(crate) fn give_up_search(&mut self) {
         self.on_survived();
-        if self.searching().is_some() {
-            self.phase = Phase::Counting;
+        if let Phase::Searching(search) = &self.phase {
+            // If one of the remaining suspects ends the program, the next lease goes on with the search.
+            self.phase = Phase::Counting { until: search.until };
         }
     }
 
-    /// Ends the count if a checkpoint is about to be stored that covers a record of this lease.
-    pub(crate) fn on_checkpoint_moved(&mut self) {
-        if matches!(self.phase, Phase::Counting) {
+    /// Ends the count if a checkpoint for the records below `end_offset`, which is about to be stored, shows progress.
+    pub(crate) fn on_checkpoint(&mut self, end_offset: u64) {
+        if matches!(self.phase, Phase::Counting { until } if until <= end_offset) {
             self.clear_mark();
         }
     }
@@ -388,8 +399,8 @@ impl CrashSearch {
     /// delivery or during a search. `has_moved` means that a checkpoint may cover a record of this lease.
     pub(crate) fn on_release(&mut self, has_crashed: bool, has_moved: bool) {
         match self.phase {
-            Phase::Counting if has_moved => self.clear(),
-            Phase::Counting | Phase::Searching(_) if !has_crashed => {
+            Phase::Counting { .. } if has_moved && !has_crashed => self.clear(),
+            Phase::Counting { .. } | Phase::Searching(_) if !has_crashed => {
                 self.on_survived();
                 self.has_changed |= mem::replace(&mut self.mark.state.leases, self.leases_before) != self.leases_before;
             }

@@ -7,12 +7,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use futures::{StreamExt, TryStreamExt, future::join_all};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, channel::mpsc, future::join_all};
 use tokio::{
     select,
     time::{Duration, sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::super::steps::{Bucket, Item, Items, Transactions, files, split};
 use crate::{
@@ -35,7 +35,11 @@ pub(super) enum Shape {
     Loop,
     /// Lends the subscription to the loop, and closes it after an error.
     LendingLoop,
+    /// Feeds a worker through a channel, and closes the subscription after the worker's error.
+    Channel,
     Concurrent,
+    /// Reports an error before it returns it.
+    Reporting,
     Chunks,
     Batches,
     ByKey,
@@ -49,10 +53,12 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 15] = [
         Self::Loop,
         Self::LendingLoop,
+        Self::Channel,
         Self::Concurrent,
+        Self::Reporting,
         Self::Chunks,
         Self::Batches,
         Self::ByKey,
@@ -263,6 +269,21 @@ impl Process {
                 subscription.close().await;
                 result
             }
+            Shape::Channel => {
+                let (subscription, (sender, worker)) = (self.subscribe(stream).await, mpsc::channel(16));
+                let closer = subscription.closer();
+                let _reader = AbortOnDropHandle::new(tokio::spawn(subscription.map(Ok).forward(sender)));
+                let result = worker.try_for_each(handle).await;
+                closer.close().await;
+                result
+            }
+            Shape::Reporting => {
+                let report = async |error| {
+                    sleep(millis(if self.world.program.acks_on_drop { 50 } else { 500 })).await;
+                    Err(error)
+                };
+                self.subscribe(stream).await.try_for_each_concurrent(16, |record| handle(record).or_else(report)).await
+            }
             Shape::Concurrent => self.subscribe(stream).await.try_for_each_concurrent(16, handle).await,
             Shape::ByKey => self.subscribe(stream).await.buffer_by_key(16, handle).try_collect().await,
             Shape::Chunks => {
@@ -323,10 +344,9 @@ impl Process {
 
 impl World {
     pub(super) fn new(shards: &[&str], program: Program) -> Arc<Self> {
-        Self::on(Harness::new(shards), program)
-    }
-
-    pub(super) fn on(harness: Harness, program: Program) -> Arc<Self> {
+        // The drop of a worker that fails in another task looks like success (A2).
+        let program = Program { acks_on_drop: program.acks_on_drop && program.shape != Shape::Channel, ..program };
+        let harness = Harness::new(shards);
         Arc::new(Self { harness, program, state: Mutex::default(), table: Sink::default(), bucket: Bucket::default() })
     }
 

@@ -58,7 +58,7 @@ fn only_an_end_of_the_program_keeps_the_count_and_the_attempt() {
     for (has_crashed, after) in [(true, (10, 1, 3)), (false, (9, 1, 2))] {
         let mut search = CrashSearch::new(mark(9, 1, 2), true, None);
         admit(&mut search, (0, 0), 5);
-        search.on_turn_step(TurnStep::Delivery { has_evidence: true, is_first: false }, Instant::now());
+        search.on_turn_step(TurnStep::Delivery { has_evidence: true, records_before: 1 }, Instant::now());
         search.on_release(has_crashed, false);
         assert_eq!(stored(&search), after);
     }
@@ -72,7 +72,8 @@ fn only_an_end_of_the_program_keeps_the_count_and_the_attempt() {
 // A18
 #[test]
 fn a_search_ends_after_its_largest_groups_at_a_new_record_or_when_a_group_is_stuck() {
-    let (now, settled) = (Instant::now(), |end_offset| Settled { end_offset, unsettled: 0, has_failed_record: false });
+    let (now, settled) =
+        (Instant::now(), |end_offset| Settled { end_offset, succeeded_at: None, has_failed_record: false });
     let mut search = CrashSearch::new(mark(5, 64, 0), true, None);
     let mut offset = 0;
     for size in [2, 1_024].into_iter().flat_map(|size| [size; 32]) {
@@ -90,4 +91,18 @@ fn a_search_ends_after_its_largest_groups_at_a_new_record_or_when_a_group_is_stu
     admit(&mut search, (0, 0), 5);
     search.check(settled(0), now + SOLO_WAIT_LIMIT * 2);
     assert_eq!((search.searching(), admit(&mut search, (2, 2), 5)), (None, Admission::Deliver));
+}
+
+// A18
+#[test]
+fn a_search_that_takes_too_long_keeps_its_mark_until_the_suspects_have_passed() {
+    let (mut search, late) = (CrashSearch::new(mark(5, 64, 0), true, None), Instant::now() + CRASH_SEARCH_LIMIT * 2);
+    admit(&mut search, (0, 0), 5);
+    search.check(Settled { end_offset: 2, succeeded_at: Some(late), has_failed_record: false }, late);
+    let next = NextRecord { number: &number(2), offset: 2, arrived_at: None, available: 5_000 };
+    assert_eq!((search.admit(next, &settings(5), late), search.searching()), (Admission::Deliver, None));
+    for (end_offset, after) in [(63, (6, 2, 0)), (64, (0, 0, 0))] {
+        search.on_checkpoint(end_offset);
+        assert_eq!(stored(&search), after);
+    }
 }
