@@ -229,7 +229,8 @@ impl Turns {
             shard.on_suspect_survived();
         }
         // Until the row says so, the suspect would be blamed for any other record that ends the program.
-        self.wait_until(|_| shard.is_crash_mark_stored()).await
+        // A drop has to count before the shard can present its next record.
+        self.wait_until(|turns| shard.is_crash_mark_stored() && !is_dropped(turns)).await
     }
 
     /// Delivers an acknowledged record again, on behalf of the suspect of `shard`. The shard's own record is preferred.
