@@ -202,24 +202,12 @@ impl Turns {
 
     /// Delivers the `suspect`, and waits until the program has outlived it.
     async fn deliver_alone(&mut self, shard: &Arc<Shard>, suspect: &Suspect) -> Result<(), TimedOut> {
-        let mut has_evidence = self.succeeded_at.is_some_and(|at| at.elapsed() < MAX_EVIDENCE_AGE);
-        if !has_evidence && suspect.may_probe {
-            match self.probe_with_acked_record(shard).await? {
-                // Before an exactly-once sink, that was the drop of a filter.
-                ProbeOutcome::Acked => has_evidence = !self.context.settings.resumes_from_sink(),
-                ProbeOutcome::StoppedBeforeSink => {
-                    let record = AckedRecord { number: suspect.number.clone(), part: None };
-                    self.probe((shard, TurnStep::DryRun), shard, record).await?;
-                }
-                ProbeOutcome::None | ProbeOutcome::Failed => {}
-            }
-        }
+        let has_evidence = self.gather_evidence(shard, suspect).await?;
         // The lease may have ended meanwhile, and a new one may have another suspect.
         if shard.suspect().as_ref() != Some(suspect) {
             return Ok(());
         }
-        let records_before = self.successes.unwrap_or(0) + lock(&self.requests).probes_sent;
-        shard.on_turn_step(TurnStep::Delivery { has_evidence, records_before });
+        shard.on_turn_step(TurnStep::Delivery { has_evidence, is_first: self.records_before() == 0 });
         let is_dropped = |turns: &Self| turns.context.pipeline.due_drops.next_due().is_some();
         self.wait_until(|turns| !shard.is_suspect_out() || shard.has_failed_record() || is_dropped(turns)).await?;
         if shard.is_suspect_out() {
@@ -231,6 +219,32 @@ impl Turns {
         // Until the row says so, the suspect would be blamed for any other record that ends the program.
         // A drop has to count before the shard can present its next record.
         self.wait_until(|turns| shard.is_crash_mark_stored() && !is_dropped(turns)).await
+    }
+
+    fn records_before(&self) -> u64 {
+        self.successes.unwrap_or(0) + lock(&self.requests).probes_sent
+    }
+
+    /// Sends the probes that the `suspect` needs. Returns whether an end during its delivery uses an attempt.
+    async fn gather_evidence(&mut self, shard: &Arc<Shard>, suspect: &Suspect) -> Result<bool, TimedOut> {
+        let mut has_evidence = self.succeeded_at.is_some_and(|at| at.elapsed() < MAX_EVIDENCE_AGE);
+        let mut has_passed_steps = false;
+        while !(has_evidence || has_passed_steps) || self.records_before() < suspect.min_records_before {
+            if !suspect.may_probe {
+                return Ok(false);
+            }
+            match self.probe_with_acked_record(shard).await? {
+                // Before an exactly-once sink, only the drop of a filter acknowledges a probe.
+                ProbeOutcome::Acked if !self.context.settings.resumes_from_sink() => has_evidence = true,
+                ProbeOutcome::StoppedBeforeSink => has_passed_steps = true,
+                ProbeOutcome::Acked | ProbeOutcome::None | ProbeOutcome::Failed => return Ok(false),
+            }
+        }
+        if !has_evidence {
+            let record = AckedRecord { number: suspect.number.clone(), part: None };
+            self.probe((shard, TurnStep::DryRun), shard, record).await?;
+        }
+        Ok(has_evidence)
     }
 
     /// Delivers an acknowledged record again, on behalf of the suspect of `shard`. The shard's own record is preferred.

@@ -66,6 +66,8 @@ pub(crate) struct Suspect {
     /// Whether the record was out alone when the last lease ended.
     pub(crate) is_known: bool,
     pub(crate) may_probe: bool,
+    /// The number of successes and probes that the subscription must have had for an attempt to count.
+    pub(crate) min_records_before: u64,
     pub(crate) not_before: Instant,
 }
 
@@ -77,8 +79,8 @@ pub(crate) enum TurnStep {
     /// The suspect as a probe, which does not reach the sink.
     DryRun,
     /// The suspect itself. An end of the program uses an attempt only if another record has just succeeded.
-    /// `records_before` counts all successes and probes of this subscription.
-    Delivery { has_evidence: bool, records_before: u64 },
+    /// `is_first` means that no record has succeeded in this subscription at all.
+    Delivery { has_evidence: bool, is_first: bool },
 }
 
 /// How far a shard has settled its records.
@@ -236,8 +238,13 @@ impl CrashSearch {
             // A single record is named only in its turn. Until then, it has no part in an end of the program.
             (self.mark.first, self.mark.goes_first) = ((suspects > 1).then(|| RecordDigest::of(next.number)), false);
             search.group = if suspects == 1 {
-                let suspect =
-                    Suspect { number: next.number.clone(), is_known: false, may_probe: false, not_before: now };
+                let suspect = Suspect {
+                    number: next.number.clone(),
+                    is_known: false,
+                    may_probe: false,
+                    min_records_before: 1,
+                    not_before: now,
+                };
                 Group::AwaitsTurn(suspect, next.offset)
             } else {
                 self.has_changed = true;
@@ -280,12 +287,14 @@ impl CrashSearch {
             Search { step, until, next_step, began_at: now, attempts_before, went_first, group: Group::Settled };
         let limit = settings.retries.max_attempts.filter(|_| settings.retries.has_dead_letters());
         let admission = (suspects == 1).then(|| {
-            if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) && !self.mark.goes_first {
+            if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) {
                 // The next record goes alone too, which saves a second search if it ends the program as well.
                 (search.until, search.next_step) = (until + 1, None);
                 search.group = Group::Out { end: until, since: now };
                 return Admission::GiveUp(attempts);
             }
+            // This alternates, so that a program which ends at any second or third record cannot use all attempts.
+            let min_records_before = 1 + u64::from(attempts % 2);
             let may_probe = limit.is_some() && !self.mark.goes_first;
             // A program that ends at a fixed time after its start cannot hit the record after each of these pauses.
             // They also give the other shards time to provide evidence.
@@ -294,7 +303,13 @@ impl CrashSearch {
             } else {
                 Duration::ZERO
             };
-            let suspect = Suspect { number: first.number.clone(), is_known: true, may_probe, not_before: now + pause };
+            let suspect = Suspect {
+                number: first.number.clone(),
+                is_known: true,
+                may_probe,
+                min_records_before,
+                not_before: now + pause,
+            };
             search.group = Group::AwaitsTurn(suspect, first.offset);
             Admission::Wait
         });
@@ -310,12 +325,8 @@ impl CrashSearch {
             // If the probe ends the program, the suspect must get its chance without one.
             TurnStep::Probe => (false, true),
             TurnStep::DryRun => (true, false),
-            // A probe makes the suspect the second record, so it also needs an attempt at another place: the program
-            // may end at any second record.
-            TurnStep::Delivery { has_evidence, records_before } => match search.went_first {
-                Some(went_first) => (has_evidence, went_first && records_before == 1),
-                None => (has_evidence, records_before > 0),
-            },
+            // A program that ends at a fixed time may pass the suspect if that goes first once.
+            TurnStep::Delivery { has_evidence, is_first } => (has_evidence, !is_first && !suspect.is_known),
         };
         self.mark.state.leases = self.leases_before.saturating_add(1);
         self.mark.state.attempts = search.attempts_before.saturating_add(uses_attempt.into());

@@ -97,7 +97,8 @@ async fn play(seed: u64) {
     assert!(has_finished, "not finished: {description}");
     assert_eq!(BTreeSet::from_iter(rows.clone()), &BTreeSet::from_iter(all.clone()) - &poison, "{description}");
     assert!(!program.shape.is_exactly_once() || rows.len() + poison.len() == all.len(), "repeats: {description}");
-    let allowed = usize::try_from(instances).unwrap() + STARTS_PER_RECORD * poison.len();
+    let allowed =
+        usize::try_from(instances).unwrap() + STARTS_PER_RECORD * poison.len() + lock(&world.state).progress.len();
     assert!(troubles > 0 || world.starts() <= allowed, "{} starts: {description}", world.starts());
 }
 

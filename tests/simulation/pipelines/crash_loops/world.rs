@@ -130,6 +130,8 @@ pub(super) struct State {
     /// The name and the reason of each dead letter.
     pub(super) letters: BTreeMap<String, String>,
     pub(super) starts: usize,
+    /// The lease rows that processes have left without a count of crashes, because they had made progress.
+    pub(super) progress: BTreeSet<Vec<String>>,
     pub(super) last: Option<(Arc<Instance>, StatsHandle)>,
 }
 
@@ -401,6 +403,9 @@ impl World {
         let rows = join_all(["a", "b", "c", "x", "y"].map(|shard| self.harness.row(shard))).await;
         let marks: Vec<_> =
             rows.into_iter().flatten().filter_map(|row| Some(format!("{}: {}", row.checkpoint?, row.quiet?))).collect();
+        if !marks.iter().any(|mark| mark.contains("crash/1")) {
+            lock(&self.state).progress.insert(marks.clone());
+        }
         let last = lock(&self.state).looked_up.iter().rev().take(3).cloned().collect::<Vec<_>>();
         println!("{} ms: {} has ended after {last:?}: {marks:?}", self.harness.millis(), process.instance.owner);
     }

@@ -58,7 +58,7 @@ fn only_an_end_of_the_program_keeps_the_count_and_the_attempt() {
     for (has_crashed, after) in [(true, (10, 1, 3)), (false, (9, 1, 2))] {
         let mut search = CrashSearch::new(mark(9, 1, 2), true, None);
         admit(&mut search, (0, 0), 5);
-        search.on_turn_step(TurnStep::Delivery { has_evidence: true, records_before: 1 }, Instant::now());
+        search.on_turn_step(TurnStep::Delivery { has_evidence: true, is_first: false }, Instant::now());
         search.on_release(has_crashed, false);
         assert_eq!(stored(&search), after);
     }
