@@ -98,7 +98,7 @@ async fn play(seed: u64) {
     assert_eq!(BTreeSet::from_iter(rows.clone()), &BTreeSet::from_iter(all.clone()) - &poison, "{description}");
     assert!(!program.shape.is_exactly_once() || rows.len() + poison.len() == all.len(), "repeats: {description}");
     let allowed =
-        usize::try_from(instances).unwrap() + STARTS_PER_RECORD * poison.len() + lock(&world.state).progress.len();
+        usize::try_from(instances).unwrap() + STARTS_PER_RECORD * poison.len() + lock(&world.state).uncounted_ends;
     assert!(troubles > 0 || world.starts() <= allowed, "{} starts: {description}", world.starts());
 }
 

@@ -130,8 +130,8 @@ pub(super) struct State {
     /// The name and the reason of each dead letter.
     pub(super) letters: BTreeMap<String, String>,
     pub(super) starts: usize,
-    /// The lease rows that processes have left without a count of crashes, because they had made progress.
-    pub(super) progress: BTreeSet<Vec<String>>,
+    /// The processes that have left no count of crashes, because the checkpoints were still moving.
+    pub(super) uncounted_ends: usize,
     pub(super) last: Option<(Arc<Instance>, StatsHandle)>,
 }
 
@@ -404,7 +404,7 @@ impl World {
         let marks: Vec<_> =
             rows.into_iter().flatten().filter_map(|row| Some(format!("{}: {}", row.checkpoint?, row.quiet?))).collect();
         if !marks.iter().any(|mark| mark.contains("crash/1")) {
-            lock(&self.state).progress.insert(marks.clone());
+            lock(&self.state).uncounted_ends += 1;
         }
         let last = lock(&self.state).looked_up.iter().rev().take(3).cloned().collect::<Vec<_>>();
         println!("{} ms: {} has ended after {last:?}: {marks:?}", self.harness.millis(), process.instance.owner);
