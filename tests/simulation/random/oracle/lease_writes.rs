@@ -33,7 +33,7 @@ impl Oracle {
         (model.owner, model.wanted_by) = (Some(owner.to_owned()), None);
         (model.alive_at, model.ttl) = (now, ttl);
         // After a take without a response, the mark is more than one epoch old.
-        let has_acks = lease.quiet.as_ref().is_some_and(|mark| mark.as_str().starts_with("acks/1 "));
+        let has_acks = lease.quiet.as_ref().is_some_and(|mark| mark.as_str().contains("acks/1 "));
         let epoch = Term {
             owner: owner.to_owned(),
             taken_at: now,
