@@ -262,4 +262,16 @@ mod tests {
         let expected = r#"{"shard":"b","state":"silent","closed":false,"owner":"i","epoch":3,"weight_bytes_per_second":2500,"checkpoint":"since 1 ms","checkpoint_arrived_at":2000,"checkpoint_age_seconds":3.0,"lag_seconds":1.5,"lag_is_upper_bound":false,"error":null}"#;
         assert_eq!(json, expected);
     }
+
+    // A18
+    #[test]
+    fn a_row_shows_a_crash_loop() {
+        let key = kinesis_stream::LeaseKey::new("c", "s", "a");
+        let lease = Lease::new(key, kinesis_stream::Seen::new(1, 1));
+        let lease = lease.with_quiet(Some("quiet/1 crash/1 7 1 2 c0c7c76d30bd - -".into()));
+        let row = serde_json::to_value(ShardRow::from_lease(&lease, HolderLiveness::None)).unwrap();
+        let expected = "the program keeps ending (leases without progress: 7); the suspect is the record after the \
+                        checkpoint (attempts used: 2)";
+        assert_eq!(row["crash_loop"], expected);
+    }
 }

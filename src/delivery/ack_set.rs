@@ -24,7 +24,7 @@ use crate::{
             stage::{ResequenceStage, SinkId},
             tracker::{BlockingRecord, CheckpointHold, RecordId, RecordPosition},
         },
-        shard::{ProbeOutcome, Shard},
+        shard::{Shard, SinkProbeOutcome},
         verdicts::OpenVerdict,
     },
     status::warnings::{WarningCause, log_failure},
@@ -181,7 +181,7 @@ impl AckSet {
             has_sets.store(true, Relaxed);
         }
         if record_id.is_probe() {
-            delivered.handle.state.on_probe_outcome(ProbeOutcome::StoppedBeforeSink);
+            delivered.handle.state.on_probe_outcome(SinkProbeOutcome::StoppedBeforeSink);
             return acker.ack();
         }
         let split = acker.split_record();

@@ -36,7 +36,7 @@ use crate::{
             stage::{ResequenceStage, StepId},
         },
         queues::events::NackedRecord,
-        shard::ProbeOutcome,
+        shard::SinkProbeOutcome,
         verdicts::OpenVerdict,
         watchdog::failed_records::AttemptFailure,
     },
@@ -341,7 +341,7 @@ impl DeliveredRecord {
         location: RetryLocation,
     ) -> Disposition {
         if self.probe.is_some() {
-            self.handle.state.on_probe_outcome(ProbeOutcome::Failed);
+            self.handle.state.on_probe_outcome(SinkProbeOutcome::Failed);
             if let Some(symptom) = nack.symptom() {
                 self.handle.state.context.breaker.on_probe_failure(function, symptom);
             }

@@ -17,7 +17,7 @@ use crate::{
             stage::{ResequenceStage, StepId},
             tracker::AckFrontier,
         },
-        shard::ProbeOutcome,
+        shard::SinkProbeOutcome,
     },
     types::id::ShardId,
 };
@@ -67,7 +67,7 @@ impl<T> Delivery<T> {
 
     /// Ends a probe that has reached a sink or a fold which must not get it.
     pub(crate) fn stop_probe(self) {
-        self.handle().state.on_probe_outcome(ProbeOutcome::StoppedBeforeSink);
+        self.handle().state.on_probe_outcome(SinkProbeOutcome::StoppedBeforeSink);
         self.skip();
     }
 

@@ -20,6 +20,7 @@
 //! - `inherited_acks`: the methods for `remember_acks`.
 //! - `probe_side`: the methods for delivering an acknowledged record again, as a probe.
 //! - `crash_side`: the methods for the search for a record that ends the program.
+//! - `probe_outcome`: how far the probe of that search has come.
 //! - `sink_side`: a sink's claims and position updates.
 //! - `lasting_sink_failure` and `claim_conflict`: the sink failures that need an operator.
 //! - `watchdog_side`: the methods for the watchdog.
@@ -49,6 +50,7 @@ mod lease_term;
 mod leave;
 mod nacked;
 mod order_side;
+mod probe_outcome;
 mod probe_side;
 mod reader_side;
 mod shards;
@@ -65,7 +67,6 @@ pub(crate) use crate::state::shard::{
     blockage::{Blockage, ChunkFit, DeliveryProgress},
     consumer_side::{ClockReading, DeliveryDecision, PendingCommit, UnsettledSummary},
     counts::ShardCounts,
-    crash_side::ProbeOutcome,
     inner::{GenerationOver, Shard, ShardOpening},
     lease_term::{
         TIMER_SLACK,
@@ -73,6 +74,7 @@ pub(crate) use crate::state::shard::{
     },
     leave::LeaveReason,
     nacked::{Recipient, UnresolvedCause},
+    probe_outcome::SinkProbeOutcome,
     probe_side::ProbeLease,
     shards::{RecordTotals, Shards},
     store_op::StoreOp,

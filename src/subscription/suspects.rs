@@ -33,7 +33,7 @@ use crate::{
         context::SubscriptionContext,
         failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
         progress::{stage::ResequenceStage, tracker::AckedRecord},
-        shard::{ProbeOutcome, Shard, Shards, Suspect, TurnStep},
+        shard::{Shard, Shards, SinkProbeOutcome, Suspect, TurnStep},
     },
     util::mutex::lock,
 };
@@ -76,7 +76,7 @@ impl Suspects {
     ) -> Option<Delivery> {
         let turns = self.turns.get_or_insert_with(|| {
             let (context, shards, requests) = (Arc::clone(context), Arc::clone(shards), Arc::clone(&self.requests));
-            Box::pin(Turns { context, shards, requests, successes: None, succeeded_at: None }.run())
+            Box::pin(SuspectTurns { context, shards, requests, successes: None, succeeded_at: None }.run())
         });
         // Once the subscription closes, its cause decides whether the lease counts.
         if !context.lifecycle.is_running() || turns.as_mut().poll(cx).is_ready() {
@@ -104,7 +104,7 @@ struct TurnGuard {
 
 impl TurnGuard {
     /// Returns `None` while another subscription takes turns.
-    fn try_new(Turns { context, shards, requests, .. }: &Turns) -> Option<Self> {
+    fn try_new(SuspectTurns { context, shards, requests, .. }: &SuspectTurns) -> Option<Self> {
         let (runtime, mut busy) = (Handle::current().id(), lock(&BUSY_RUNTIMES));
         (!busy.contains(&runtime)).then(|| {
             busy.push(runtime);
@@ -122,7 +122,7 @@ impl Drop for TurnGuard {
     }
 }
 
-struct Turns {
+struct SuspectTurns {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
     requests: Arc<Mutex<Requests>>,
@@ -131,7 +131,7 @@ struct Turns {
     succeeded_at: Option<Instant>,
 }
 
-impl Turns {
+impl SuspectTurns {
     async fn run(mut self) {
         let mut since = Instant::now();
         while self.check() {
@@ -235,9 +235,9 @@ impl Turns {
             }
             match self.probe_with_acked_record(shard).await? {
                 // Before an exactly-once sink, only the drop of a filter acknowledges a probe.
-                ProbeOutcome::Acked if !self.context.settings.resumes_from_sink() => has_evidence = true,
-                ProbeOutcome::StoppedBeforeSink => has_passed_steps = true,
-                ProbeOutcome::Acked | ProbeOutcome::None | ProbeOutcome::Failed => return Ok(false),
+                SinkProbeOutcome::Acked if !self.context.settings.resumes_from_sink() => has_evidence = true,
+                SinkProbeOutcome::StoppedBeforeSink => has_passed_steps = true,
+                SinkProbeOutcome::Acked | SinkProbeOutcome::None | SinkProbeOutcome::Failed => return Ok(false),
             }
         }
         if !has_evidence {
@@ -248,11 +248,11 @@ impl Turns {
     }
 
     /// Delivers an acknowledged record again, on behalf of the suspect of `shard`. The shard's own record is preferred.
-    async fn probe_with_acked_record(&mut self, shard: &Arc<Shard>) -> Result<ProbeOutcome, TimedOut> {
+    async fn probe_with_acked_record(&mut self, shard: &Arc<Shard>) -> Result<SinkProbeOutcome, TimedOut> {
         let (context, now) = (&self.context, Instant::now());
         if context.settings.position_sink == PositionSink::User && !context.pipeline.stops_probes() {
             context.warn_of_missing_probe(&shard.id, "the sink stores positions without `process` or `process_chunks`");
-            return Ok(ProbeOutcome::None);
+            return Ok(SinkProbeOutcome::None);
         }
         let mut shards = [Arc::clone(shard)].into_iter().chain(self.shards.all());
         let Some((origin, record)) = shards.find_map(|origin| {
@@ -260,7 +260,7 @@ impl Turns {
             Some((origin, record))
         }) else {
             context.warn_of_missing_probe(&shard.id, "this instance knows of no acknowledged record");
-            return Ok(ProbeOutcome::None);
+            return Ok(SinkProbeOutcome::None);
         };
         self.probe((shard, TurnStep::Probe), &origin, record).await
     }
@@ -271,7 +271,7 @@ impl Turns {
         (shard, step): (&Shard, TurnStep),
         origin: &Arc<Shard>,
         acked: AckedRecord,
-    ) -> Result<ProbeOutcome, TimedOut> {
+    ) -> Result<SinkProbeOutcome, TimedOut> {
         let read = read_record(Arc::clone(&self.context), origin.id.clone(), acked.number);
         let read = AbortOnDropHandle::new(tokio::spawn(read)).await.unwrap_or_else(|error| Err(error.to_string()));
         let is_too_old = |arrived_at| self.context.check_max_age(arrived_at, Instant::now()).is_some();
@@ -280,12 +280,12 @@ impl Turns {
             unusable => {
                 let cause = unusable.err().unwrap_or_else(|| "the record is older than `max_age`".to_owned());
                 self.context.warn_of_missing_probe(&shard.id, &cause);
-                return Ok(ProbeOutcome::None);
+                return Ok(SinkProbeOutcome::None);
             }
         };
         shard.on_turn_step(step);
         self.wait_until(|_| shard.is_crash_mark_stored()).await?;
-        let Some(lease) = origin.probe_lease(Instant::now()) else { return Ok(ProbeOutcome::None) };
+        let Some(lease) = origin.probe_lease(Instant::now()) else { return Ok(SinkProbeOutcome::None) };
         let stage = ResequenceStage::SINK;
         let target = ProbeTarget { function: UserFunction::ManuallySettlingCode(stage), stage, needs_drain: true };
         let probe = Arc::new(Probe { shard: origin.id.clone(), part: acked.part, target, frontier: lease.frontier });
@@ -296,7 +296,7 @@ impl Turns {
         self.wait_until(|_| sent.strong_count() == 0).await?;
         let outcome = origin.take_probe_outcome();
         // The probe may have been dropped by an error that has yet to end the pipeline.
-        let may_end = outcome == ProbeOutcome::Failed || self.context.settings.acks_on_drop();
+        let may_end = outcome == SinkProbeOutcome::Failed || self.context.settings.acks_on_drop();
         sleep(if may_end { DROP_CONFIRMATION_DELAY } else { Duration::ZERO }).await;
         Ok(outcome)
     }

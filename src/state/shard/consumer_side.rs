@@ -14,8 +14,8 @@ use crate::{
         progress::{settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
         queues::due_drops::DueDrop,
         shard::{
-            crash_side::ProbeOutcome,
             inner::{Shard, ShardInner},
+            probe_outcome::SinkProbeOutcome,
             store_op::StoredProgress,
         },
     },
@@ -256,7 +256,7 @@ impl Shard {
                 } else if !record_id.is_probe() {
                     settled.any_stale = true;
                 } else if is_acked {
-                    inner.probe_outcome = inner.probe_outcome.max(ProbeOutcome::Acked);
+                    inner.probe_outcome = inner.probe_outcome.max(SinkProbeOutcome::Acked);
                 }
             }
             let result = then(inner, settled);

@@ -12,24 +12,13 @@ use crate::{
             inner::{Shard, ShardInner},
             lease_term::{
                 LeaseTerm,
-                crash_search::{Admission, CrashSearch, NextRecord, Settled, Suspect, TurnStep},
+                crash_search::{CrashAdmission, CrashSearch, NextRecord, Settled, Suspect, TurnStep},
             },
+            probe_outcome::SinkProbeOutcome,
         },
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
-
-/// How far a probe has come. Of the outcomes of its parts, the greatest counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ProbeOutcome {
-    /// The probe has no outcome yet, or was left out.
-    #[default]
-    None,
-    Acked,
-    /// The probe has passed all steps before a sink, a fold or an `AckSet` that takes no probes.
-    StoppedBeforeSink,
-    Failed,
-}
 
 impl Shard {
     /// Applies the crash search to the shard's next record. Returns `None` if the record may be delivered.
@@ -51,14 +40,14 @@ impl Shard {
         if let Some(state) = term.crashes.searching().filter(|_| !was_searching) {
             context.pipeline.has_crash_search.store(true, Relaxed);
             let (stream, consumer, leases) = (&context.stream, &context.consumer, state.leases);
-            if admission == Admission::Wait && term.crashes.suspect().is_some_and(|suspect| suspect.is_known) {
+            if admission == CrashAdmission::Wait && term.crashes.suspect().is_some_and(|suspect| suspect.is_known) {
                 tracing::warn!(
                     %stream, %consumer, shard = %self.id, sequence_number = %number, leases, attempts = state.attempts,
                     has_dead_letters = context.settings.retries.has_dead_letters(),
                     "the program has ended while it handled this record alone: with dead letters, the record is set \
                      aside if that repeats while other records succeed"
                 );
-            } else if !matches!(admission, Admission::GiveUp(_)) {
+            } else if !matches!(admission, CrashAdmission::GiveUp(_)) {
                 tracing::warn!(
                     %stream, %consumer, shard = %self.id, from = %number, leases,
                     "the program keeps ending before the checkpoint moves: the next records are delivered in small \
@@ -67,12 +56,12 @@ impl Shard {
             }
         }
         match admission {
-            Admission::Deliver if term.is_crash_mark_stored() => None,
-            Admission::Deliver | Admission::Wait => {
+            CrashAdmission::Deliver if term.is_crash_mark_stored() => None,
+            CrashAdmission::Deliver | CrashAdmission::Wait => {
                 tracker.set_gated(true);
                 Some(DeliveryDecision::NotNow)
             }
-            Admission::GiveUp(attempts) => {
+            CrashAdmission::GiveUp(attempts) => {
                 // Without a sink, the mark `acked/1` keeps that record.
                 if context.settings.resumes_from_sink() {
                     term.crashes.set_probe(record_before_sink(term, tracker));
@@ -159,12 +148,12 @@ impl Shard {
         })
     }
 
-    pub(crate) fn on_probe_outcome(&self, outcome: ProbeOutcome) {
+    pub(crate) fn on_probe_outcome(&self, outcome: SinkProbeOutcome) {
         self.with_lock(|inner| inner.probe_outcome = inner.probe_outcome.max(outcome));
     }
 
     /// Returns the outcome of the probes since the last call.
-    pub(crate) fn take_probe_outcome(&self) -> ProbeOutcome {
+    pub(crate) fn take_probe_outcome(&self) -> SinkProbeOutcome {
         self.with_lock(|inner| std::mem::take(&mut inner.probe_outcome))
     }
 }

@@ -22,9 +22,8 @@ use crate::{
             tracker::{RecordId, Tracker},
         },
         shard::{
-            ack_set_retries::AckSetRetries, claim_conflict::ClaimConflict, counts::ShardCounts,
-            crash_side::ProbeOutcome, lease_term::LeaseTerm, unresolved::UnresolvedRecords,
-            write_failure::LeaseWriteFailure,
+            ack_set_retries::AckSetRetries, claim_conflict::ClaimConflict, counts::ShardCounts, lease_term::LeaseTerm,
+            probe_outcome::SinkProbeOutcome, unresolved::UnresolvedRecords, write_failure::LeaseWriteFailure,
         },
         watchdog::{calls::CallCounts, watch::ShardWatchdogState},
     },
@@ -102,7 +101,7 @@ pub(super) struct ShardInner {
     pub(super) reader_gave_up: bool,
     /// The last record that a stored checkpoint of this subscription covers.
     pub(super) last_covered: Option<ExtendedSequenceNumber>,
-    pub(super) probe_outcome: ProbeOutcome,
+    pub(super) probe_outcome: SinkProbeOutcome,
     pub(super) counts: ShardCounts,
 }
 
@@ -195,7 +194,7 @@ impl Shard {
             successors: ShardSuccessors::default(),
             reader_gave_up: false,
             last_covered: None,
-            probe_outcome: ProbeOutcome::None,
+            probe_outcome: SinkProbeOutcome::None,
             counts: ShardCounts::default(),
         };
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);

@@ -51,7 +51,7 @@ pub(crate) struct NextRecord<'a> {
 
 /// What becomes of the next record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
+pub(crate) enum CrashAdmission {
     /// The record is delivered once the row holds the mark.
     Deliver,
     Wait,
@@ -106,7 +106,7 @@ enum Group {
 }
 
 #[derive(Debug)]
-struct Search {
+struct GroupSearch {
     /// The largest number of records in a group.
     step: u32,
     /// The groups grow once the records below this offset are settled.
@@ -127,7 +127,7 @@ fn step_after(suspects: u32) -> Option<u32> {
 }
 
 #[derive(Debug, Default)]
-enum Phase {
+enum CrashPhase {
     #[default]
     Clear,
     /// The mark is that of earlier leases, since this one has delivered nothing. `was_abandoned` means that the last
@@ -139,7 +139,7 @@ enum Phase {
     Counting {
         until: u64,
     },
-    Searching(Box<Search>),
+    Searching(Box<GroupSearch>),
     /// The lease is being released, and the mark is final.
     Left,
 }
@@ -147,7 +147,7 @@ enum Phase {
 /// The `crash/1` mark of one lease, and the limits on deliveries that follow from it.
 #[derive(Debug, Default)]
 pub(crate) struct CrashSearch {
-    phase: Phase,
+    phase: CrashPhase,
     mark: CrashMark,
     /// The number of leases before this one that have counted.
     leases_before: u32,
@@ -162,14 +162,18 @@ impl CrashSearch {
     pub(crate) fn new(mark: Option<CrashMark>, was_abandoned: bool, taken_at: Option<i64>) -> Self {
         let mark = mark.unwrap_or_default();
         let leases_before = mark.state.leases;
-        let phase = if was_abandoned || leases_before > 0 { Phase::Inherited { was_abandoned } } else { Phase::Clear };
+        let phase = if was_abandoned || leases_before > 0 {
+            CrashPhase::Inherited { was_abandoned }
+        } else {
+            CrashPhase::Clear
+        };
         Self { phase, mark, leases_before, taken_at, has_changed: false, awaits_write: false }
     }
 
     /// Returns whether records can be delivered without asking [`admit`](Self::admit).
     #[inline]
     pub(crate) fn is_clear(&self) -> bool {
-        matches!(self.phase, Phase::Clear)
+        matches!(self.phase, CrashPhase::Clear)
     }
 
     /// Returns whether the first record may begin a search.
@@ -179,16 +183,16 @@ impl CrashSearch {
 
     /// Returns the state of a search that has begun.
     pub(crate) fn searching(&self) -> Option<CrashLoop> {
-        matches!(self.phase, Phase::Searching(_)).then_some(self.mark.state)
+        matches!(self.phase, CrashPhase::Searching(_)).then_some(self.mark.state)
     }
 
     pub(crate) fn suspect(&self) -> Option<&Suspect> {
-        let Phase::Searching(search) = &self.phase else { return None };
+        let CrashPhase::Searching(search) = &self.phase else { return None };
         if let Group::AwaitsTurn(suspect, _) = &search.group { Some(suspect) } else { None }
     }
 
     pub(crate) fn is_group_out(&self) -> bool {
-        matches!(&self.phase, Phase::Searching(search) if matches!(search.group, Group::Out { .. }))
+        matches!(&self.phase, CrashPhase::Searching(search) if matches!(search.group, Group::Out { .. }))
     }
 
     /// Returns the mark to store, if any.
@@ -207,7 +211,7 @@ impl CrashSearch {
 
     /// Returns whether [`admit`](Self::admit) could let the record at `offset` pass, or would begin a group with it.
     pub(crate) fn may_admit(&self, offset: u64) -> bool {
-        let Phase::Searching(search) = &self.phase else { return true };
+        let CrashPhase::Searching(search) = &self.phase else { return true };
         match search.group {
             Group::Settled => true,
             Group::AwaitsTurn(..) => false,
@@ -216,21 +220,21 @@ impl CrashSearch {
     }
 
     /// Decides what becomes of the `next` record, and begins the count, the search or a group with it.
-    pub(crate) fn admit(&mut self, next: NextRecord<'_>, settings: &Settings, now: Instant) -> Admission {
-        if let Phase::Inherited { was_abandoned } = self.phase
+    pub(crate) fn admit(&mut self, next: NextRecord<'_>, settings: &Settings, now: Instant) -> CrashAdmission {
+        if let CrashPhase::Inherited { was_abandoned } = self.phase
             && let Some(admission) = self.begin(next, was_abandoned, settings, now)
         {
             return admission;
         }
-        let Phase::Searching(search) = &mut self.phase else { return Admission::Deliver };
+        let CrashPhase::Searching(search) = &mut self.phase else { return CrashAdmission::Deliver };
         if matches!(search.group, Group::Settled) {
             if next.arrived_at.zip(self.taken_at).is_some_and(|(at, taken_at)| at > taken_at + ARRIVAL_MARGIN_MILLIS) {
                 self.clear();
-                return Admission::Deliver;
+                return CrashAdmission::Deliver;
             }
             if now - search.began_at >= CRASH_SEARCH_LIMIT {
                 self.give_up_search();
-                return Admission::Deliver;
+                return CrashAdmission::Deliver;
             }
             let available = u32::try_from(next.available).unwrap_or(u32::MAX);
             let suspects = search.step.min(available).max(1);
@@ -251,7 +255,7 @@ impl CrashSearch {
                 Group::Out { end: next.offset + u64::from(suspects), since: now }
             };
         }
-        if self.may_admit(next.offset) { Admission::Deliver } else { Admission::Wait }
+        if self.may_admit(next.offset) { CrashAdmission::Deliver } else { CrashAdmission::Wait }
     }
 
     /// Chooses the phase of this lease by its `first` record. Returns that record's admission if it is a known suspect.
@@ -261,7 +265,7 @@ impl CrashSearch {
         was_abandoned: bool,
         settings: &Settings,
         now: Instant,
-    ) -> Option<Admission> {
+    ) -> Option<CrashAdmission> {
         let digest = RecordDigest::of(first.number);
         let has_moved = self.mark.first.is_some_and(|before| before != digest);
         let CrashLoop { leases, suspects, attempts } = self.mark.state;
@@ -271,7 +275,7 @@ impl CrashSearch {
                 self.clear_mark();
                 if self.leases_before > 0 {
                     (self.mark.state.leases, self.mark.first) = (self.leases_before + 1, Some(digest));
-                    (self.phase, self.has_changed) = (Phase::Counting { until: first.offset + 1 }, true);
+                    (self.phase, self.has_changed) = (CrashPhase::Counting { until: first.offset + 1 }, true);
                 }
                 return None;
             }
@@ -284,14 +288,14 @@ impl CrashSearch {
         let (next_step, went_first) = (step_after(suspects), (suspects == 1).then_some(self.mark.goes_first));
         let attempts_before = if suspects == 1 { attempts } else { 0 };
         let mut search =
-            Search { step, until, next_step, began_at: now, attempts_before, went_first, group: Group::Settled };
+            GroupSearch { step, until, next_step, began_at: now, attempts_before, went_first, group: Group::Settled };
         let limit = settings.retries.max_attempts.filter(|_| settings.retries.has_dead_letters());
         let admission = (suspects == 1).then(|| {
             if limit.is_some_and(|limit| attempts >= limit.max(MIN_ATTEMPTS)) {
                 // The next record goes alone too, which saves a second search if it ends the program as well.
                 (search.until, search.next_step) = (until + 1, None);
                 search.group = Group::Out { end: until, since: now };
-                return Admission::GiveUp(attempts);
+                return CrashAdmission::GiveUp(attempts);
             }
             // This alternates, so that a program which ends at any second or third record cannot use all attempts.
             let min_records_before = 1 + u64::from(attempts % 2);
@@ -311,15 +315,15 @@ impl CrashSearch {
                 not_before: now + pause,
             };
             search.group = Group::AwaitsTurn(suspect, first.offset);
-            Admission::Wait
+            CrashAdmission::Wait
         });
-        self.phase = Phase::Searching(Box::new(search));
+        self.phase = CrashPhase::Searching(Box::new(search));
         admission
     }
 
     /// Changes the mark for the next `step` of the suspect's turn. The last step lets the suspect pass.
     pub(crate) fn on_turn_step(&mut self, step: TurnStep, now: Instant) {
-        let Phase::Searching(search) = &mut self.phase else { return };
+        let CrashPhase::Searching(search) = &mut self.phase else { return };
         let Group::AwaitsTurn(suspect, offset) = &search.group else { return };
         let (uses_attempt, goes_first) = match step {
             // If the probe ends the program, the suspect must get its chance without one.
@@ -342,7 +346,7 @@ impl CrashSearch {
 
     /// Takes back what the suspect's turn has put in the mark, because the program has outlived it.
     pub(crate) fn on_survived(&mut self) {
-        let Phase::Searching(search) = &self.phase else { return };
+        let CrashPhase::Searching(search) = &self.phase else { return };
         if self.mark.state.suspects == 1 {
             let before = self.mark.clone();
             self.mark.state.attempts = search.attempts_before;
@@ -354,7 +358,7 @@ impl CrashSearch {
 
     /// Closes a group that is settled, and ends a search that has passed its largest groups or takes too long.
     pub(crate) fn check(&mut self, settled: Settled, now: Instant) {
-        let Phase::Searching(search) = &mut self.phase else { return };
+        let CrashPhase::Searching(search) = &mut self.phase else { return };
         match &mut search.group {
             Group::Out { end, .. } if settled.end_offset >= *end => {
                 if settled.end_offset >= search.until {
@@ -383,15 +387,15 @@ impl CrashSearch {
     /// Lets the records pass as usual for the rest of this lease, and blames none of them.
     pub(crate) fn give_up_search(&mut self) {
         self.on_survived();
-        if let Phase::Searching(search) = &self.phase {
+        if let CrashPhase::Searching(search) = &self.phase {
             // If one of the remaining suspects ends the program, the next lease goes on with the search.
-            self.phase = Phase::Counting { until: search.until };
+            self.phase = CrashPhase::Counting { until: search.until };
         }
     }
 
     /// Ends the count if a checkpoint for the records below `end_offset`, which is about to be stored, shows progress.
     pub(crate) fn on_checkpoint(&mut self, end_offset: u64) {
-        if matches!(self.phase, Phase::Counting { until } if until <= end_offset) {
+        if matches!(self.phase, CrashPhase::Counting { until } if until <= end_offset) {
             self.clear_mark();
         }
     }
@@ -403,22 +407,23 @@ impl CrashSearch {
     }
 
     fn clear_mark(&mut self) {
-        (self.phase, self.mark) = (Phase::Clear, CrashMark { probe: self.mark.probe.take(), ..CrashMark::default() });
+        (self.phase, self.mark) =
+            (CrashPhase::Clear, CrashMark { probe: self.mark.probe.take(), ..CrashMark::default() });
     }
 
     /// Makes the mark final before the release. `has_crashed` means that the pipeline has ended by itself after a
     /// delivery or during a search. `has_moved` means that a checkpoint may cover a record of this lease.
     pub(crate) fn on_release(&mut self, has_crashed: bool, has_moved: bool) {
         match self.phase {
-            Phase::Counting { .. } if has_moved && !has_crashed => self.clear(),
-            Phase::Counting { .. } | Phase::Searching(_) if !has_crashed => {
+            CrashPhase::Counting { .. } if has_moved && !has_crashed => self.clear(),
+            CrashPhase::Counting { .. } | CrashPhase::Searching(_) if !has_crashed => {
                 self.on_survived();
                 self.has_changed |= mem::replace(&mut self.mark.state.leases, self.leases_before) != self.leases_before;
             }
-            Phase::Clear if has_crashed && !has_moved => (self.mark.state.leases, self.has_changed) = (1, true),
+            CrashPhase::Clear if has_crashed && !has_moved => (self.mark.state.leases, self.has_changed) = (1, true),
             _ => {}
         }
-        self.phase = Phase::Left;
+        self.phase = CrashPhase::Left;
     }
 }
 

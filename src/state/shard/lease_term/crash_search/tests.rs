@@ -16,7 +16,7 @@ fn mark(leases: u32, suspects: u32, attempts: u32) -> Option<CrashMark> {
     Some(CrashMark { state, first, ..CrashMark::default() })
 }
 
-fn admit(search: &mut CrashSearch, (name, offset): (u64, u64), max_attempts: u32) -> Admission {
+fn admit(search: &mut CrashSearch, (name, offset): (u64, u64), max_attempts: u32) -> CrashAdmission {
     let next = NextRecord { number: &number(name), offset, arrived_at: Some(0), available: 5_000 };
     search.admit(next, &settings(max_attempts), Instant::now())
 }
@@ -29,7 +29,7 @@ fn stored(search: &CrashSearch) -> (u32, u32, u32) {
 // A18
 #[test]
 fn the_first_record_and_the_mark_decide_how_a_lease_begins() {
-    use Admission::{Deliver, GiveUp, Wait};
+    use CrashAdmission::{Deliver, GiveUp, Wait};
     // The mark, whether the lease was abandoned, the first record, `max_attempts`; the admission and the new mark.
     let table = [
         (None, false, 0, 5, Deliver, (0, 0, 0)),
@@ -78,19 +78,19 @@ fn a_search_ends_after_its_largest_groups_at_a_new_record_or_when_a_group_is_stu
     let mut offset = 0;
     for size in [2, 1_024].into_iter().flat_map(|size| [size; 32]) {
         let admissions = [0, size - 1, size].map(|next| admit(&mut search, (offset + next, offset + next), 5));
-        assert_eq!(admissions, [Admission::Deliver, Admission::Deliver, Admission::Wait], "{offset}");
+        assert_eq!(admissions, [CrashAdmission::Deliver, CrashAdmission::Deliver, CrashAdmission::Wait], "{offset}");
         offset += size;
         search.check(settled(offset), now);
     }
     assert!(search.is_clear() && search.mark().is_none());
 
     let mut search = CrashSearch::new(mark(5, 64, 0), true, Some(-ARRIVAL_MARGIN_MILLIS - 1));
-    assert!(admit(&mut search, (0, 0), 5) == Admission::Deliver && search.is_clear());
+    assert!(admit(&mut search, (0, 0), 5) == CrashAdmission::Deliver && search.is_clear());
 
     let mut search = CrashSearch::new(mark(5, 64, 0), true, None);
     admit(&mut search, (0, 0), 5);
     search.check(settled(0), now + SOLO_WAIT_LIMIT * 2);
-    assert_eq!((search.searching(), admit(&mut search, (2, 2), 5)), (None, Admission::Deliver));
+    assert_eq!((search.searching(), admit(&mut search, (2, 2), 5)), (None, CrashAdmission::Deliver));
 }
 
 // A18
@@ -100,7 +100,7 @@ fn a_search_that_takes_too_long_keeps_its_mark_until_the_suspects_have_passed() 
     admit(&mut search, (0, 0), 5);
     search.check(Settled { end_offset: 2, succeeded_at: Some(late), has_failed_record: false }, late);
     let next = NextRecord { number: &number(2), offset: 2, arrived_at: None, available: 5_000 };
-    assert_eq!((search.admit(next, &settings(5), late), search.searching()), (Admission::Deliver, None));
+    assert_eq!((search.admit(next, &settings(5), late), search.searching()), (CrashAdmission::Deliver, None));
     for (end_offset, after) in [(63, (6, 2, 0)), (64, (0, 0, 0))] {
         search.on_checkpoint(end_offset);
         assert_eq!(stored(&search), after);
