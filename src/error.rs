@@ -11,13 +11,14 @@ use bytes::Bytes;
 use crate::{
     error::{
         chain::ErrorChain,
-        service::{Action, FailureKind, ServiceFailure, StoreError, truncate_source},
+        service::{Action, FailureKind, ServiceFailure, StoreError, printable_source},
     },
     types::{
         close_report::CloseReport,
         id::{SequenceNumber, ShardId},
         record::Record,
     },
+    util::{escape::escape, redacted::redact_values},
 };
 
 pub(crate) mod chain;
@@ -34,12 +35,12 @@ pub(crate) mod work;
 /// and the chain of sources leads to the SDK's own error. To show why something failed, print the sources as well.
 ///
 /// `Debug` shows the messages of the error and its causes, and no record data, so a `main` that returns this error
-/// prints a readable line.
+/// prints a readable line. Messages escape control characters, while fields such as a `reason` keep them.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum KinesisError {
     /// A setting or an argument is outside its limits. Nothing was sent.
-    #[error("invalid {what}: {problem}")]
+    #[error("invalid {what}: {}", escape(problem))]
     #[non_exhaustive]
     Invalid {
         /// The name of the setting or argument in the API.
@@ -206,7 +207,7 @@ pub enum KinesisError {
     /// Another instance has taken the shard, or its lease row was deleted. The next owner redelivers the records in
     /// flight, and committing them on this instance returns [`Commit::Superseded`](crate::Commit::Superseded).
     #[error("stream {stream}, shard {shard}: the lease of epoch {epoch} is lost, {}", match owner {
-        Some(owner) => format!("{owner} holds the shard now"),
+        Some(owner) => format!("{} holds the shard now", escape(owner)),
         None => "no instance holds the shard now".to_owned(),
     })]
     #[non_exhaustive]
@@ -267,8 +268,9 @@ pub enum KinesisError {
     /// Two live subscriptions use the same `owner_id`. The other subscription has fenced this subscription, which
     /// stops.
     #[error(
-        "stream {stream}, shard {shard}: another live process uses the owner id {owner} (it took epoch {epoch}); \
-         give every process its own owner id"
+        "stream {stream}, shard {shard}: another live process uses the owner id {} (it took epoch {epoch}); \
+         give every process its own owner id",
+        escape(owner)
     )]
     #[non_exhaustive]
     DuplicateOwner {
@@ -289,13 +291,14 @@ pub enum KinesisError {
     ///
     /// Under [`refuse_aggregates`](crate::KinesisStream::refuse_aggregates), every aggregated record causes this error.
     /// Otherwise it means that the producer is faulty: a user record refers to a key that is missing from the
-    /// aggregated record. If [dead letters](crate::KinesisStream::dead_letter) are configured, such a record becomes a
-    /// dead letter instead.
+    /// aggregated record, or a key has more than 1,024 bytes. If [dead letters](crate::KinesisStream::dead_letter) are
+    /// configured, such a record becomes a dead letter instead.
     #[error(
         "stream {stream}, shard {shard}, sequence number {sequence_number}: a record aggregated by the Kinesis Producer \
          Library ({} bytes) {}. The next start reads the record again",
         data.len(),
-        if *lacks_keys { "lacks the keys of its user records; correct its producer, and set `dead_letter`" }
+        if *lacks_keys { "has a key of over 1024 bytes, or lacks the keys of its user records; correct its producer, \
+                          and set `dead_letter`" }
         else { "is not split into its user records; remove `refuse_aggregates()` to read them" }
     )]
     #[non_exhaustive]
@@ -310,8 +313,8 @@ pub enum KinesisError {
         partition_key: Option<Arc<str>>,
         /// The record's bytes, including the magic number and the trailer.
         data: Bytes,
-        /// Whether a user record refers to a key that is missing from the aggregate, so that the aggregate cannot be
-        /// split.
+        /// Whether a user record refers to a key that is missing from the aggregate, or a key is too long, so that the
+        /// aggregate cannot be split.
         lacks_keys: bool,
     },
 
@@ -326,7 +329,7 @@ pub enum KinesisError {
          again",
         record.stream(), record.shard(), record.sequence_number(),
         if *rejected { "rejected in" } else { "given up after" },
-        crate::util::redacted::redact_values(reason),
+        escape(&redact_values(reason)),
         if source.is_some() { "it cannot be a dead letter either" }
         else { "set `dead_letter` to keep such records and continue" }
     )]
@@ -520,7 +523,10 @@ pub enum KinesisError {
     /// A shard's [`AckSet`s](crate::AckSet) or folds are nacked repeatedly while other shards commit, a `PostgresSink`
     /// cannot write the shard's records until an operator acts, or the last records of a bounded read keep failing. A
     /// subscription yields this error only as the source of [`Lasting`](Self::Lasting).
-    #[error("stream {stream}, shard {shard}: its records were given back {failures} times in a row: {reason}")]
+    #[error(
+        "stream {stream}, shard {shard}: its records were given back {failures} times in a row: {}",
+        escape(reason)
+    )]
     #[non_exhaustive]
     Sink {
         /// The stream.
@@ -622,7 +628,7 @@ pub enum ErrorClass {
 
 impl fmt::Debug for KinesisError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "KinesisError::{:?}({})", self.class(), ErrorChain(self))
+        write!(f, "KinesisError::{:?}({})", self.class(), escape(&ErrorChain(self).to_string()))
     }
 }
 
@@ -686,8 +692,8 @@ impl KinesisError {
         }
     }
 
-    /// Creates a [`Self::Resume`] error for a sink that failed to return a shard's resume position. Truncates `source`
-    /// if its message is very long.
+    /// Creates a [`Self::Resume`] error for a sink that failed to return a shard's resume position. Replaces `source`
+    /// if its message is unfit to print.
     pub(crate) fn resume(
         stream: Arc<str>,
         shard: ShardId,
@@ -695,7 +701,7 @@ impl KinesisError {
         failures: u32,
         source: Box<dyn std::error::Error + Send + Sync>,
     ) -> Self {
-        Self::Resume { stream, shard, epoch, failures, source: truncate_source(source.into()) }
+        Self::Resume { stream, shard, epoch, failures, source: printable_source(source.into()) }
     }
 
     pub(crate) fn invalid(what: &'static str, problem: impl Into<String>) -> Self {

@@ -467,6 +467,15 @@ impl Lease {
         marks(self).quiet_until
     }
 
+    /// Returns the time at which a [bounded read](crate::KinesisStream::stop_at) stopped at the row's checkpoint,
+    /// having read all earlier records. The time is in Unix milliseconds by the service's clock.
+    ///
+    /// Returns `None` if no bounded read has stopped there.
+    #[must_use]
+    pub fn stopped_at(&self) -> Option<i64> {
+        marks(self).stopped_at
+    }
+
     /// Returns how often the consumer has ended in this shard without progress, or `None` if the row records no such
     /// end. See [`CrashLoop`].
     #[must_use]

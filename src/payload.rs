@@ -20,6 +20,8 @@ mod compressed;
 #[cfg(feature = "dynamodb-changes")]
 mod dynamodb;
 mod error;
+#[cfg(feature = "cloudwatch-logs")]
+mod extracted_fields;
 #[cfg(feature = "glue")]
 mod glue_record;
 #[cfg(feature = "json")]
@@ -38,6 +40,8 @@ pub use self::compressed::{DECOMPRESSION_LIMIT, decompress, decompress_at_most};
 #[cfg(feature = "dynamodb-changes")]
 pub use self::dynamodb::{ChangeKind, PlainChange, TableChange, table_change};
 pub use self::error::PayloadError;
+#[cfg(feature = "cloudwatch-logs")]
+pub use self::extracted_fields::ExtractedFields;
 #[cfg(feature = "glue")]
 pub use self::glue_record::{GlueRecord, SchemaVersionId, glue, glue_at_most};
 #[cfg(feature = "json")]

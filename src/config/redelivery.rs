@@ -128,8 +128,10 @@ impl NackReason {
         let mut truncated = TruncatingWriter(String::new());
         // The writer returns an error at the limit to stop the formatting, so an error is expected.
         let _ = write!(truncated, "{message:#}");
-        // Drop the `DETAIL` part of a PostgreSQL error, because it quotes the row (X3).
-        Self::Because(truncated.0.split("\nDETAIL: ").next().unwrap_or_default().into())
+        // Drop the `DETAIL` part of a PostgreSQL error, because it quotes the row (X3). Its line feed is escaped if one
+        // of this library's errors wraps the message.
+        let end = ["\nDETAIL: ", r"\nDETAIL: "].into_iter().filter_map(|start| truncated.0.find(start)).min();
+        Self::Because(truncated.0[..end.unwrap_or(truncated.0.len())].into())
     }
 
     /// Returns the text for a log or a status page, without the payload values that serde and PostgreSQL quote (X3).
@@ -221,6 +223,7 @@ mod tests {
             (r#"null value in column "id" (SQLSTATE 23502)"#, r#"null value in column "id" (SQLSTATE 23502)"#),
             (r#"no operand in tsquery: "a &" (SQLSTATE 42601)"#, "no operand in tsquery: .. (SQLSTATE 42601)"),
             ("missing field `id`", "missing field `id`"),
+            (r"duplicate key\nDETAIL: Key (id)=(7) already exists.", "duplicate key"),
         ] {
             assert_eq!(NackReason::from_message(words).redacted(), logged);
         }

@@ -163,9 +163,8 @@ impl Coordinator {
                     continue;
                 }
                 Some(seek) = self.seeks.recv(), if self.planner.may_seek() => seek,
-                () = context.wakeups.listing_requested(), if is_idle => {
-                    return Some(PlannerInput::ListingRequested { shard_ended: context.wakeups.take_shard_ended() });
-                }
+                () = context.wakeups.listing_requested(), if is_idle => return Some(PlannerInput::ListingRequested),
+                () = context.wakeups.shard_ended(), if is_idle => return Some(PlannerInput::ShardEnded),
                 listing = await_in_flight(&mut self.listing) => return Some(PlannerInput::Listed(listing)),
                 () = await_in_flight(&mut self.read_probe) => continue,
                 () = context.wakeups.pass_requested(), if is_idle => return Some(PlannerInput::PassRequested),

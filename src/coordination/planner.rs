@@ -244,9 +244,16 @@ impl Planner {
             PlannerInput::Seek(to) => return self.on_seek(to, local, now),
             PlannerInput::Timeout => false,
             PlannerInput::PassRequested => true,
-            PlannerInput::ListingRequested { shard_ended } => {
+            PlannerInput::ListingRequested => {
                 self.listings.request(now);
-                self.has_new_shards |= shard_ended;
+                !self.awaits_child_shards(local, now)
+            }
+            PlannerInput::ShardEnded => {
+                // A listing has every retained shard, so one for each end would make a backlog of reshards quadratic.
+                if !self.state.stream.knows_all_children(local) {
+                    self.listings.request(now);
+                }
+                self.has_new_shards = true;
                 !self.awaits_child_shards(local, now)
             }
             PlannerInput::Listed(listing) => self.on_listing(listing, local, now),

@@ -39,7 +39,7 @@ use crate::{
     },
     error::KinesisError,
     types::sink_position::SinkPosition,
-    util::mutex::lock,
+    util::{escape::escape, mutex::lock},
 };
 
 const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed \
@@ -283,7 +283,7 @@ impl WriteLoopState {
         };
         if !self.logged_faults.contains(&fault) {
             self.logged_faults.push(fault);
-            tracing::warn!(stream = %shard.stream(), error = %reason.redacted(), "{message}");
+            tracing::warn!(stream = %shard.stream(), error = %escape(&reason.redacted()), "{message}");
         }
     }
 

@@ -13,7 +13,7 @@ use crate::{
     dead_letters::record::{DeadLetterRecord, encode_record, without_payload},
     error::{
         KinesisError,
-        service::{Action, FailureKind, ServiceFailure, truncate_source},
+        service::{Action, FailureKind, ServiceFailure, printable_source},
     },
     kinesis::PutEntry,
     state::{context::SubscriptionContext, failures::panics::PanicPayload},
@@ -84,7 +84,7 @@ impl DeadLetterDestination {
                     Ok(Err(panic)) => return Err(WriteFailure::Panicked(panic)),
                     Err(_) => format!("it did not return within {FUNCTION_TIMEOUT:?}").into(),
                 };
-                let source = truncate_source(source.into());
+                let source = printable_source(source.into());
                 let error = KinesisError::DeadLetterFunction { stream, shard, sequence_number, source };
                 Err(WriteFailure::Transient(FailureKind::Other, error))
             }

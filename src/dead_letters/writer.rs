@@ -32,7 +32,7 @@ use crate::{
         queues::events::NackedRecord,
         shard::{DeliveryDecision, Recipient, Shard, Shards},
     },
-    util::timer::sleep_until_some,
+    util::{escape::escape, timer::sleep_until_some},
 };
 
 /// How long to wait before checking again whether the lease for a queued record's shard is valid.
@@ -193,7 +193,7 @@ impl DeadLetterWriter {
             last: None,
             panics_for_every_record: self.panicked_records.len() as u64 >= MIN_OUTAGE_RECORDS,
         };
-        let source = Box::<dyn Error + Send + Sync>::from(handle_panic(&self.context, call, panic).redacted());
+        let source = Box::<dyn Error + Send + Sync>::from(escape(&handle_panic(&self.context, call, panic).redacted()));
         KinesisError::DeadLetterFunction {
             stream: Arc::clone(&self.context.stream),
             shard: nacked.shard.clone(),

@@ -44,7 +44,7 @@ use crate::{
         record::{AggregateInfo, Headers, Record, RetainedRecord, system_time},
         sink_position::SinkPosition,
     },
-    util::{mutex::lock, redacted::HiddenPayload},
+    util::{escape::escape, mutex::lock, redacted::HiddenPayload},
 };
 
 /// A delivered record, which you are responsible for settling.
@@ -840,7 +840,7 @@ pub struct TryMapError<T, E> {
 /// `FromUtf8Error`.
 impl<T: fmt::Debug, E: fmt::Display> fmt::Debug for TryMapError<T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let source = format_args!("{}", self.source);
+        let source = format_args!("{}", escape(&self.source.to_string()));
         f.debug_struct("TryMapError").field("delivery", &self.delivery).field("source", &source).finish()
     }
 }

@@ -5,7 +5,10 @@
 
 use std::{error::Error, fmt, iter, num::NonZeroU16, sync::Arc};
 
-use crate::util::truncate::{MAX_EXTERNAL_TEXT_BYTES, truncate, truncate_to};
+use crate::util::{
+    escape::escape,
+    truncate::{MAX_EXTERNAL_TEXT_BYTES, truncate, truncate_to},
+};
 
 /// A Kinesis API operation. Displays as the permission that the call needs, as in `kinesis:GetRecords`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -248,7 +251,7 @@ impl fmt::Display for ServiceFailure {
         if let Some(target) = &self.target {
             write!(f, "{target}")?;
         }
-        write!(f, ": {}", self.detail)?;
+        write!(f, ": {}", escape(&self.detail))?;
         match (self.kind, self.action) {
             (FailureKind::Unreadable, Action::PutRecord | Action::PutRecords) => {
                 f.write_str("; the records may be stored")
@@ -281,26 +284,28 @@ fn causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = String> {
     iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string)
 }
 
-/// Wraps an error for use as a source. If its message is very long, because a server sent a long message, the error is
-/// replaced by the start of that message.
+/// Wraps an error for use as a source, with [`printable_source`].
 fn into_source(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
-    truncate_source(Arc::new(source))
+    printable_source(Arc::new(source))
 }
 
-/// Returns `source` unchanged, unless its message or the message of a cause exceeds `MAX_MESSAGE_BYTES`. In that case,
-/// returns a [`TruncatedError`] with the start of the first such message.
-pub(crate) fn truncate_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
-    let long = iter::once(source.to_string()).chain(causes(&*source)).find(|text| text.len() > MAX_MESSAGE_BYTES);
-    match long {
+/// Returns `source` unchanged, unless its message or the message of a cause exceeds `MAX_MESSAGE_BYTES` or could
+/// control a terminal. In that case, returns a [`PrintableError`] with the start of the first such message.
+pub(crate) fn printable_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
+    // Many errors span lines, and callers may rely on their types.
+    let is_command = |ch: char| ch.is_control() && !ch.is_ascii_whitespace();
+    let is_unfit = |text: &String| text.len() > MAX_MESSAGE_BYTES || text.contains(is_command);
+    let unfit = iter::once(source.to_string()).chain(causes(&*source)).find(is_unfit);
+    match unfit {
         None => source,
-        Some(text) => Arc::new(TruncatedError(truncate(&text).into())),
+        Some(text) => Arc::new(PrintableError(escape(&truncate(&text)).into())),
     }
 }
 
-/// A replacement for an error whose message is too long. Holds the start of the message.
+/// A replacement for an error whose message is unfit to print. Holds the escaped start of the message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct TruncatedError(Box<str>);
+struct PrintableError(Box<str>);
 
 /// The maximum length of an error message. It is large enough for a message that combines this library's own words with
 /// external texts that are already truncated.
@@ -329,7 +334,7 @@ pub enum StoreErrorKind {
 /// A failed call to a lease store. Implementations of [`LeaseStore`](crate::LeaseStore) create this error, with the
 /// database's own error as its source.
 #[derive(Clone, thiserror::Error)]
-#[error("{message}")]
+#[error("{}", escape(message))]
 pub struct StoreError {
     message: Arc<str>,
     kind: StoreErrorKind,

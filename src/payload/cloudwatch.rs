@@ -5,16 +5,22 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Map, Value};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{compressed::decompress, error::PayloadError, json_text::parse_values, magic::Codec};
+use super::{
+    compressed::decompress, error::PayloadError, extracted_fields::ExtractedFields, json_text::parse_values,
+    magic::Codec,
+};
 
 const FORMAT: &str = "CloudWatch Logs data";
 
 /// The maximum total size of the arrays and objects nested inside extracted fields. Once parsed, they can take a
 /// hundred times as much memory as their JSON text.
 const MAX_NESTED_BYTES: usize = 1 << 20;
+
+/// The maximum size of each name that the events of a message share, in bytes. It fits the 512 characters that
+/// CloudWatch Logs allows. Whoever prints or stores the events repeats the names for each one.
+const MAX_NAME_BYTES: usize = 2_048;
 
 /// A log event, with the account, log group and log stream that it came from.
 ///
@@ -40,8 +46,8 @@ pub struct LogEvent {
     /// The logged text.
     pub message: String,
     /// The fields that the filter extracted, if any.
-    #[serde(skip_serializing_if = "Map::is_empty")]
-    pub extracted_fields: Map<String, Value>,
+    #[serde(skip_serializing_if = "ExtractedFields::is_empty")]
+    pub extracted_fields: ExtractedFields,
 }
 
 /// The wire format of a subscription filter message.
@@ -69,7 +75,8 @@ struct Event {
     id: String,
     timestamp: u64,
     message: String,
-    extracted_fields: Option<Map<String, Value>>,
+    #[serde(default, deserialize_with = "deserialize_fields")]
+    extracted_fields: ExtractedFields,
 }
 
 /// Decodes the log events from a CloudWatch Logs subscription filter, whether compressed or not.
@@ -88,8 +95,10 @@ struct Event {
 /// # Errors
 ///
 /// Returns the same errors as [`decompress`]. Returns [`PayloadError::Malformed`] if the content has another format, or
-/// if the values inside `extractedFields` or unknown fields contain more than 1 MiB of arrays and objects in total.
-/// CloudWatch Logs itself sends strings there.
+/// exceeds one of two limits that CloudWatch Logs itself keeps:
+///
+/// - The owner, the log group and the log stream each have at most 2,048 bytes.
+/// - The values inside `extractedFields` and unknown fields contain at most 1 MiB of arrays and objects in total.
 pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogEvent>, PayloadError> {
     let mut text = decompress(payload)?;
     if Codec::detect(&text).is_some() {
@@ -100,9 +109,11 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
         return Err(PayloadError::malformed(FORMAT, cause));
     }
     let messages: Vec<Message> = parse_values(&text).map_err(|cause| PayloadError::malformed(FORMAT, cause))?;
+    drop(text);
     if messages.is_empty() {
         return Err(PayloadError::malformed(FORMAT, "the payload holds no message"));
     }
+    messages.iter().try_for_each(check_names)?;
     let mut events = Vec::with_capacity(messages.iter().map(|message| message.log_events.len()).sum());
     for event in
         messages.into_iter().filter(|message| matches!(message.kind, Kind::DataMessage)).flat_map(into_log_events)
@@ -110,6 +121,13 @@ pub fn cloudwatch_logs(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<Vec<LogE
         events.push(event?);
     }
     Ok(events)
+}
+
+fn check_names(message: &Message) -> Result<(), PayloadError> {
+    let names = [("owner", &message.owner), ("logGroup", &message.log_group), ("logStream", &message.log_stream)];
+    let Some((field, name)) = names.into_iter().find(|(_, name)| name.len() > MAX_NAME_BYTES) else { return Ok(()) };
+    let cause = format!("its {field} has {} bytes, more than {MAX_NAME_BYTES} (use `payload::json_lines`)", name.len());
+    Err(PayloadError::malformed(FORMAT, cause))
 }
 
 /// Counts the bytes of `json` that are nested more than four levels deep, without parsing it. The four expected levels
@@ -147,10 +165,14 @@ fn into_log_events(message: Message) -> impl Iterator<Item = Result<LogEvent, Pa
             id,
             timestamp: UNIX_EPOCH.checked_add(Duration::from_millis(timestamp)).ok_or_else(out_of_range)?,
             message,
-            extracted_fields: extracted_fields.unwrap_or_default(),
+            extracted_fields,
         })
     };
     log_events.into_iter().map(with_origin)
+}
+
+fn deserialize_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ExtractedFields, D::Error> {
+    Ok(Option::deserialize(deserializer)?.map(ExtractedFields::new).unwrap_or_default())
 }
 
 fn serialize_str<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {

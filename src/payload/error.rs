@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::util::truncate::truncate;
+use crate::util::{escape::escape, truncate::truncate};
 
 /// The reason why a payload cannot be decoded.
 ///
@@ -29,8 +29,8 @@ pub enum PayloadError {
 }
 
 impl PayloadError {
-    /// Creates a `Malformed` error. The cause is truncated, because it may quote the payload.
+    /// Creates a `Malformed` error. The cause is truncated and escaped, because it may quote the payload.
     pub(super) fn malformed(format: &'static str, cause: impl fmt::Display) -> Self {
-        Self::Malformed { format, cause: truncate(&cause.to_string()).into_owned() }
+        Self::Malformed { format, cause: escape(&truncate(&cause.to_string())) }
     }
 }

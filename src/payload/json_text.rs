@@ -1,13 +1,13 @@
 //! Decodes JSON and JSON Lines. If a payload has another recognizable format, the error names that format.
 
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
-use serde_json::{Deserializer, Error};
+use serde_json::{Deserializer, Error, error::Category};
 
 use super::{
     error::PayloadError,
     magic::{Codec, has_zlib_header},
 };
-use crate::util::surrogates::parse_with_lone_surrogates;
+use crate::util::{escape::escape, surrogates::parse_with_lone_surrogates};
 
 /// Decodes a single JSON value from UTF-8.
 ///
@@ -22,7 +22,7 @@ use crate::util::surrogates::parse_with_lone_surrogates;
 /// # Errors
 ///
 /// Returns [`PayloadError::Malformed`] if the payload cannot be decoded. The message points out if the payload is
-/// compressed, is not UTF-8, or contains several values.
+/// compressed or contains several values. For a payload that is not text, it gives the length and the first four bytes.
 pub fn json<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) -> Result<T, PayloadError> {
     parse_single_value(payload.as_ref()).map_err(|cause| PayloadError::malformed("JSON", cause))
 }
@@ -46,30 +46,48 @@ pub fn json_lines<T: DeserializeOwned>(payload: &(impl AsRef<[u8]> + ?Sized)) ->
 /// Like [`json_lines`], but returns a `serde_json` error.
 pub(super) fn parse_values<T: DeserializeOwned>(payload: &[u8]) -> Result<Vec<T>, Error> {
     let text = without_bom(payload);
-    parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect()).map_err(|error| {
-        with_syntax_hint(error, |error| encoding_hint(text).or_else(|| invalid_token_hint(text, error)))
-    })
+    parse_with_lone_surrogates(text, |text| Deserializer::from_slice(text).into_iter().collect())
+        .map_err(|error| explain(error, payload, |error| invalid_token_hint(text, error)))
 }
 
 /// Like [`json`], but returns a `serde_json` error.
 pub(crate) fn parse_single_value<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Error> {
     let text = without_bom(payload);
     parse_with_lone_surrogates(text, |text| serde_json::from_slice(text))
-        .map_err(|error| with_syntax_hint(error, |_| encoding_hint(text).or_else(|| multiple_values_hint(text))))
+        .map_err(|error| explain(error, payload, |_| multiple_values_hint(text)))
 }
 
 fn without_bom(payload: &[u8]) -> &[u8] {
     payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload)
 }
 
-/// Prefixes a syntax error's message with the text that `hint` returns, if any. Other errors are returned unchanged.
+/// Prefixes the error's message with what is known about a payload that is not JSON, and escapes the values that the
+/// message quotes. `syntax_hint` is the last resort for a syntax error.
 ///
 /// The hint must come first, because `serde_json` recovers the line and column from the end of a custom message.
-fn with_syntax_hint(error: Error, hint: impl FnOnce(&Error) -> Option<String>) -> Error {
-    match error.is_syntax().then(|| hint(&error)).flatten() {
-        Some(hint) => Error::custom(format_args!("{hint}: {error}")),
-        None => error,
+fn explain(error: Error, payload: &[u8], syntax_hint: impl FnOnce(&Error) -> Option<String>) -> Error {
+    let hint = match error.classify() {
+        Category::Syntax => {
+            encoding_hint(without_bom(payload)).or_else(|| describe_binary(payload)).or_else(|| syntax_hint(&error))
+        }
+        Category::Eof => describe_binary(payload),
+        Category::Data | Category::Io => None,
+    };
+    let message = error.to_string();
+    match (hint, escape(&message)) {
+        (Some(hint), escaped) => Error::custom(format_args!("{hint}: {escaped}")),
+        (None, escaped) if escaped != message => Error::custom(escaped),
+        (None, _) => error,
     }
+}
+
+/// Gives the length and the first bytes of a payload, if it has bytes that cannot occur anywhere in JSON.
+fn describe_binary(payload: &[u8]) -> Option<String> {
+    if str::from_utf8(payload).is_ok() && payload.iter().all(|byte| matches!(byte, b'\t' | b'\n' | b'\r' | b' '..)) {
+        return None;
+    }
+    let start: Vec<_> = payload.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    Some(format!("the payload is not JSON text ({} bytes, beginning with {})", payload.len(), start.join(" ")))
 }
 
 /// Returns an error hint if `text` is not plain UTF-8 JSON because it is compressed, Base64-encoded, behind a known
@@ -97,7 +115,6 @@ fn encoding_hint(text: &[u8]) -> Option<String> {
         }
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "UTF-32",
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..0x80, 0, 1..0x80, 0, ..] | [0, 1..0x80, 0, 1..0x80, ..] => "UTF-16",
-        _ if str::from_utf8(text).is_err() => "binary, or text in a legacy encoding",
         _ => return None,
     };
     Some(format!("the payload is {encoding} (the producer must write UTF-8)"))

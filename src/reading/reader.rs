@@ -104,7 +104,7 @@ enum CheckpointLoss {
 #[derive(Debug)]
 struct OpeningLogEntry {
     origin: Origin,
-    /// The reason for this origin, if the sink was queried.
+    /// The reason for this origin, if the sink was queried or a checkpoint was stored.
     decided_by: Option<&'static str>,
     position: Option<SinkPosition>,
 }
@@ -231,6 +231,13 @@ impl ShardReader {
     /// records that arrived before that time, so their expiry is not a loss (H7).
     pub(crate) fn set_previous_stop(&mut self, stopped_at: Option<i64>) {
         self.expired_position.set_previous_stop(stopped_at, self.context.stop_point.get());
+    }
+
+    /// Makes the "opened the shard" log line say that the origin is a stored checkpoint.
+    pub(crate) fn attribute_origin_to_checkpoint(&mut self) {
+        if let Some(entry) = &mut self.opening_log {
+            entry.decided_by = Some("the stored checkpoint, which overrides initial_position");
+        }
     }
 
     /// Records that the origin was stored by an earlier start of the consumer, and not by a reset.

@@ -213,7 +213,8 @@ impl Merge {
                 Poll::Pending
             }
             PageEntry::Aggregated { record, lacks_keys: true } if shard.context.settings.retries.has_dead_letters() => {
-                let reason = "the aggregated record lacks the keys of its user records; correct its producer";
+                let reason = "the aggregated record has a key of over 1024 bytes, or lacks the keys of its user \
+                              records; correct its producer";
                 Delivery::new(shard, record_id, epoch, record, 1).reject(reason);
                 Poll::Pending
             }

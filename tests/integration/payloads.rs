@@ -166,7 +166,6 @@ fn json_names_what_the_payload_is_instead() {
         (b"{\0}\0".to_vec(), "UTF-16"),
         (b"\0{\0}".to_vec(), "UTF-16"),
         (b"\xff\xfe\0\0".to_vec(), "UTF-32"),
-        (b"\"caf\xe9\"".to_vec(), "legacy encoding"),
         ([&[3, 0][..], &[0xb7; 16], b"{}"].concat(), "header of the Glue Schema Registry (use `payload::glue`"),
         ([&[3, 5][..], &[0xb7; 16], &zlib(b"{}")].concat(), "use `payload::glue`"),
         (b"eyJhIjoxfQ==".to_vec(), "JSON in Base64"),
@@ -175,7 +174,7 @@ fn json_names_what_the_payload_is_instead() {
         (b"\0\0\0\0\x07{}".to_vec(), "Confluent's Schema Registry (skip 5 bytes)"),
         (b"\0\0\x01\x86\xa1[1]\n".to_vec(), "Confluent's Schema Registry (skip 5 bytes)"),
         (b"\xff\x01\x0bcontentType\0\0\0\x12\"application/json\"{}".to_vec(), "Spring Cloud Stream (skip 36 bytes)"),
-        (b"\xff\x01\x01a\xff\xff\xff\xff{}".to_vec(), "binary, or text"),
+        (b"\xff\x01\x01a\xff\xff\xff\xff{}".to_vec(), "not JSON text"),
     ];
     for (bytes, cause) in table {
         assert_refused(payload::json::<Value>(&bytes), cause);
@@ -183,6 +182,50 @@ fn json_names_what_the_payload_is_instead() {
     }
     assert_refused(payload::json::<Value>("{}{}"), "several JSON values");
     assert_refused(payload::json::<Value>("{} oops"), "as JSON: trailing characters");
+}
+
+#[test]
+fn json_describes_a_payload_that_is_not_json_text_without_guessing() {
+    let table: [(&[u8], &str, &str); 8] = [
+        (b"\xff\x06\0\0sNaPpY", "10 bytes, beginning with ff 06 00 00", "line 1 column 1"),
+        (b"\x02\x04{}", "4 bytes, beginning with 02 04 7b 7d", "line 1 column 1"),
+        (b"\x04\x22\x4d\x18\x64\x40\xa7", "7 bytes, beginning with 04 22 4d 18", "line 1 column 1"),
+        (b"\xfd7zXZ\0", "6 bytes, beginning with fd 37 7a 58", "line 1 column 1"),
+        (b"\xf3\x89\x9a\xc2\x0a\x01k", "7 bytes, beginning with f3 89 9a c2", "line 1 column 1"),
+        (b"[\n\"caf\xc3\"]", "9 bytes, beginning with 5b 0a 22 63", "line 2 column"),
+        (b"\xef\xbb\xbf\"caf\xc3", "8 bytes, beginning with ef bb bf 22", "line 1 column 5"),
+        (b"\x80\x80", "2 bytes, beginning with 80 80", "line 1 column 1"),
+    ];
+    for (bytes, facts, place) in table {
+        for error in [payload::json::<Value>(bytes).unwrap_err(), payload::json_lines::<Value>(bytes).unwrap_err()] {
+            let message = error.to_string();
+            assert!(message.contains(&format!("the payload is not JSON text ({facts}): ")), "{message}");
+            assert!(message.contains(place) && !message.contains("UTF-8"), "{message}");
+        }
+    }
+}
+
+// X3
+#[tokio::test]
+async fn a_decoder_does_not_quote_control_characters() {
+    let text = r#""\u001b[2J\n""#;
+    assert_refused(payload::json::<ChangeKind>(text), r"unknown variant `\u{1b}[2J\n`");
+    assert_refused(payload::json_lines::<ChangeKind>(text), r"unknown variant `\u{1b}[2J\n`");
+    let error = testing::delivery(text).build().0.json::<ChangeKind>().unwrap_err();
+    assert!(error.source.to_string().contains(r"`\u{1b}[2J\n`") && error.source.line() == 1, "{error:?}");
+    let error = testing::delivery(text).build().0.try_map(|_| Err::<(), _>("\u{1b}")).unwrap_err();
+    assert!(format!("{error:?}").contains(r"\u{1b}"), "{error:?}");
+}
+
+#[test]
+fn the_names_that_log_events_share_are_limited() {
+    for name in ["owner", "logGroup", "logStream"] {
+        let mut message: Value = payload::json(&payload::decompress(&logs("DATA_MESSAGE")).unwrap()).unwrap();
+        message[name] = "🦀".repeat(512).into();
+        assert_eq!(payload::cloudwatch_logs(&message.to_string()).unwrap().len(), 2);
+        message[name] = "x".repeat(2_049).into();
+        assert_refused(payload::cloudwatch_logs(&message.to_string()), &format!("its {name} has 2049 bytes"));
+    }
 }
 
 /// Frames a body as Spring's `EmbeddedJsonHeadersMessageMapper` does.
@@ -221,7 +264,7 @@ fn json_does_not_name_spring_for_a_payload_that_only_resembles_its_framing() {
         spring_frame("{}", &"x".repeat(150)),
     ];
     for bytes in similar {
-        assert_refused(payload::json::<Value>(&bytes), "binary, or text in a legacy encoding");
+        assert_refused(payload::json::<Value>(&bytes), "not JSON text");
     }
     // The schema id ends with the byte of an opening brace.
     assert_refused(payload::json::<Value>(b"\0\0\0\x02{{}"), "Confluent's Schema Registry");

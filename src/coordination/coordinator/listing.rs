@@ -1,7 +1,7 @@
 //! Lists the shards, looks up shards that are missing from a listing, and checks whether the stream was recreated.
 //!
-//! **A shard that ends during a listing triggers another listing,** because the listing in flight was requested before
-//! the shard ended. A child needs no listing if its parent's last page named it, or if its other parents ended earlier.
+//! **The end of a shard triggers a listing only if a child is unknown,** so that neither an earlier listing nor the
+//! shard's last page has named it. A listing in flight is then repeated, because it was requested before the end.
 //!
 //! **The stream's creation time is checked on request, not routinely.** A refused position, a shard that is not found
 //! and an expired iterator each request the check. The next listing then also calls DescribeStreamSummary, and that

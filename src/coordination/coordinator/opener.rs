@@ -265,6 +265,9 @@ impl ShardOpener {
         let mut reader = ShardReader::new(Arc::clone(shard), opening, origin);
         reader.set_quiet_until(plan.quiet_until);
         reader.set_previous_stop(plan.stopped_at);
+        if *purpose == OpenPurpose::Resume {
+            reader.attribute_origin_to_checkpoint();
+        }
         if must_claim_sink {
             reader = reader.with_sink_claim(plan.sink);
         } else if *purpose == OpenPurpose::Resume && last_reposition.is_none() {

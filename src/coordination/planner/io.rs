@@ -32,8 +32,10 @@ pub(crate) enum PlannerInput {
     Timeout,
     /// Another task requested a pass over the lease rows.
     PassRequested,
-    /// A listing was requested, for example because a shard ended or Kinesis reported a shard as not found.
-    ListingRequested { shard_ended: bool },
+    /// A listing was requested, for example because Kinesis reported a shard as not found.
+    ListingRequested,
+    /// This instance has stored the end of a shard.
+    ShardEnded,
     /// The user requested a seek. The planner replies with [`PlannerAction::CompleteSeek`].
     Seek(ResolvedStart),
     /// The result of [`PlannerAction::ListShards`].

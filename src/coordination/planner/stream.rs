@@ -240,6 +240,19 @@ impl StreamState {
         let parents: BTreeSet<&ShardId> = self.shards.shards().flat_map(|shard| &shard.parents).collect();
         self.shards.shards().any(|shard| !parents.contains(&shard.id) && local.view(&shard.id).ended_here())
     }
+
+    /// Returns whether each shard that this instance read to its end has two known children, as after a split, or one
+    /// with two parents, as after a merge.
+    pub(super) fn knows_all_children(&self, local: &LocalState) -> bool {
+        let mut links = BTreeMap::<&ShardId, usize>::new();
+        for child in self.shards.takeable() {
+            for parent in &child.parents {
+                *links.entry(parent).or_default() += child.parents.len();
+            }
+        }
+        let mut ended = local.shards.iter().filter(|(_, view)| view.ended_here());
+        ended.all(|(shard, _)| links.get(shard).is_some_and(|links| *links >= 2))
+    }
 }
 
 /// Detects lease rows of a stream that was created later than the stream that this instance is reading.

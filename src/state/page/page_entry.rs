@@ -15,7 +15,7 @@ pub(crate) enum PageEntry {
     /// An ordinary record, or one user record of an aggregated record.
     Plain(RetainedRecord),
     /// An aggregated record that is not split into its user records (R12). `lacks_keys` is `true` if it cannot be
-    /// split, because a user record refers to a key that the record does not contain.
+    /// split, because a user record refers to a key that the record does not contain, or a key is too long.
     Aggregated { record: RetainedRecord, lacks_keys: bool },
     /// An aggregated record without user records.
     EmptyAggregate,

@@ -23,10 +23,10 @@ pub(crate) struct Wakeups {
     renewer: Notify,
     list: Notify,
     pass: Notify,
-    // `Relaxed` suffices for both flags. They publish no other data, and `list` orders a store before the listing that
-    // it triggers: `notify_one` synchronizes with the waiter even if a notification is already stored.
+    shard_ended: Notify,
+    // `Relaxed` suffices. The flag publishes no other data, and `list` orders a store before the listing that it
+    // triggers: `notify_one` synchronizes with the waiter even if a notification is already stored.
     needs_stream_check: AtomicBool,
-    shard_ended: AtomicBool,
 }
 
 impl Wakeups {
@@ -52,23 +52,17 @@ impl Wakeups {
         }
     }
 
-    /// Wakes the coordinator to list the shards immediately, because a shard has ended and its children may start.
+    /// Wakes the coordinator because a shard has ended, and its children may start.
     pub(crate) fn on_shard_ended(&self) {
-        self.shard_ended.store(true, Ordering::Relaxed);
-        self.request_listing();
+        self.shard_ended.notify_one();
     }
 
-    /// Returns whether a shard has ended since the last call.
-    pub(crate) fn take_shard_ended(&self) -> bool {
-        self.shard_ended.swap(false, Ordering::Relaxed)
+    /// Returns a future that completes after [`on_shard_ended`](Self::on_shard_ended) is called.
+    pub(crate) fn shard_ended(&self) -> Notified<'_> {
+        self.shard_ended.notified()
     }
 
-    /// Wakes the coordinator to list the shards immediately, for example because a shard has been removed.
-    pub(crate) fn request_listing(&self) {
-        self.list.notify_one();
-    }
-
-    /// Returns a future that completes after [`request_listing`](Self::request_listing) is called.
+    /// Returns a future that completes after [`request_stream_check_now`](Self::request_stream_check_now) is called.
     pub(crate) fn listing_requested(&self) -> Notified<'_> {
         self.list.notified()
     }
@@ -92,7 +86,7 @@ impl Wakeups {
     /// Like [`request_stream_check`](Self::request_stream_check), but also requests an immediate listing.
     pub(crate) fn request_stream_check_now(&self) {
         self.request_stream_check();
-        self.request_listing();
+        self.list.notify_one();
     }
 
     /// Returns whether a stream check was requested since the last call.

@@ -14,6 +14,10 @@
 //! **Why no protobuf crate.** Every program must be able to read aggregated records, even without the `kpl` feature,
 //! and the three messages have only eight fields in total.
 
+/// The maximum size of a key, in bytes. It fits the 256 characters that Kinesis allows. Any number of user records can
+/// share a key, and each copies and hashes it.
+const MAX_KEY_BYTES: usize = 1_024;
+
 /// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy)]
 pub(super) enum ProtobufValue<'a> {
@@ -35,8 +39,8 @@ pub(super) struct UserRecordFields<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AggregateSummary {
     pub(crate) user_records: u64,
-    /// Whether every user record's key indices are within the key tables. If not, the producer wrote an invalid
-    /// aggregate, and some keys are unknown.
+    /// Whether every user record's key indices are within the key tables, and no key exceeds [`MAX_KEY_BYTES`]. If not,
+    /// the producer wrote an invalid aggregate.
     pub(crate) has_all_keys: bool,
 }
 
@@ -45,8 +49,10 @@ pub(crate) struct AggregateSummary {
 pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
     let (mut partition_keys, mut hash_keys, mut user_records) = (0_u64, 0_u64, 0);
     let mut needed = (0_u64, 0_u64);
+    let mut has_long_key = false;
     let is_valid = visit_fields(message, |number, value| {
         match (number, value) {
+            (1 | 2, ProtobufValue::Bytes(key)) if key.len() > MAX_KEY_BYTES => has_long_key = true,
             (1, ProtobufValue::Bytes(_)) => partition_keys += 1,
             (2, ProtobufValue::Bytes(_)) => hash_keys += 1,
             (3, ProtobufValue::Bytes(record)) => {
@@ -59,7 +65,7 @@ pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
         }
         true
     });
-    let has_all_keys = needed.0 <= partition_keys && needed.1 <= hash_keys;
+    let has_all_keys = !has_long_key && needed.0 <= partition_keys && needed.1 <= hash_keys;
     is_valid.then_some(AggregateSummary { user_records, has_all_keys })
 }
 
@@ -187,6 +193,17 @@ mod tests {
         ];
         for (name, message, user_records, has_all_keys) in table {
             assert_eq!(summarize(message), Some(AggregateSummary { user_records, has_all_keys }), "{name}");
+        }
+    }
+
+    // R12
+    #[test]
+    fn a_key_has_at_most_1024_bytes() {
+        for field in [0x0a, 0x12] {
+            for (extra, has_all_keys) in [(0, true), (1, false)] {
+                let message = [&[field, 0x80 + extra, 8], &b"7".repeat(1_024 + usize::from(extra))[..]].concat();
+                assert_eq!(summarize(&message), Some(AggregateSummary { user_records: 0, has_all_keys }));
+            }
         }
     }
 

@@ -205,3 +205,17 @@ async fn a_slow_first_iterator_of_a_later_shard_blocks_no_other_shard() {
     assert!(matches!(error(&mut subscription).await, KinesisError::Read { failures: 1, .. }));
     assert_eq!(names(&within(&mut subscription, seconds(2)).await), ["b0"]);
 }
+
+// R5
+#[tokio::test(start_paused = true)]
+async fn the_log_says_when_a_stored_checkpoint_overrides_the_initial_position() {
+    let (harness, logs) = (old().await, CapturedLogs::at(Level::INFO));
+    for stream in [horizon(), latest()] {
+        let mut subscription = harness.instance("me").subscribe(stream).await;
+        next(&mut subscription).await.ack();
+        subscription.close().await;
+    }
+    let [first, second] = &logs.with("opened the shard")[..] else { panic!("two starts") };
+    assert!(!first.contains("checkpoint"), "{first}");
+    assert!(second.contains("the stored checkpoint, which overrides initial_position"), "{second}");
+}

@@ -137,3 +137,46 @@ async fn a_listing_is_followed_by_a_read_of_the_leases_only_if_it_has_news() {
     assert_eq!(me.table.script.times(TableOp::Take, "b"), [seconds(20)]);
     drop(subscription);
 }
+
+// H4
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_shard_with_known_children_causes_no_listing() {
+    for names_children in [true, false] {
+        let harness = Harness::new(&["000"]);
+        if names_children {
+            harness.kinesis.name_children();
+        }
+        for round in 0..20 {
+            let [parent, low, high, child] = [0, 1, 2, 3].map(|offset| format!("{:03}", 3 * round + offset));
+            harness.kinesis.put(&parent, 1);
+            harness.kinesis.split(&parent, [&low, &high]);
+            harness.kinesis.merge([&low, &high], &child);
+        }
+        harness.kinesis.put("060", 1);
+        let me = harness.instance("me");
+        let mut subscription = me.subscribe(horizon()).await;
+        for round in 0..=20 {
+            let delivery = next(&mut subscription).await;
+            assert_eq!(delivery.shard().as_str(), format!("{:03}", 3 * round));
+            delivery.ack();
+        }
+        let (listings, millis) = (me.service.script.calls(ServiceOp::ListShards).len(), harness.millis());
+        assert!(millis < 20_000 && listings <= 2, "{listings} listings in {millis} ms");
+    }
+}
+
+// H4
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_shard_causes_a_listing_if_one_child_of_its_split_is_unknown() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("c", 1);
+    harness.kinesis.hide("c");
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    let parent = next(&mut subscription).await;
+    harness.kinesis.show("c");
+    parent.ack();
+    assert_eq!(name(&next(&mut subscription).await), "c0");
+    assert!(harness.millis() < 2_000, "{}", harness.millis());
+}

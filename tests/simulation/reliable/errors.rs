@@ -191,3 +191,36 @@ async fn a_job_that_ends_before_a_failed_record_has_exhausted_its_attempts_warns
         assert_eq!(logs.with("a failed record is left to the next start").len(), warnings, "{bad}");
     }
 }
+
+// X3
+#[tokio::test(start_paused = true)]
+async fn no_error_passes_control_characters_to_the_terminal() {
+    let (raw, escaped) = ("\"é\" \u{1b}[2J\r\n\u{202e}", r#""é" \u{1b}[2J\r\n\u{202e}"#);
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    let mut subscription = harness.instance("me").subscribe(reliable()).await;
+    next(&mut subscription).await.reject(raw);
+    let given_up = error(&mut subscription).await;
+    assert!(matches!(&given_up, KinesisError::AttemptsSpent { reason, .. } if &**reason == raw));
+    let (stream, shard, foreign) = (|| "s".into(), || "a".into(), || std::io::Error::other(raw));
+    let failure = |detail| crate::ServiceFailure::new(crate::Action::GetRecords, FailureKind::Other, detail);
+    let store = |source| KinesisError::Store { stream: stream(), shard: None, action: "reading", source };
+    let errors = [
+        given_up,
+        KinesisError::invalid("sink", raw),
+        KinesisError::Sink { stream: stream(), shard: shard(), failures: 1, reason: raw.into() },
+        KinesisError::LeaseLost { stream: stream(), shard: shard(), epoch: 1, owner: Some(raw.into()) },
+        KinesisError::DuplicateOwner { stream: stream(), shard: shard(), epoch: 1, owner: raw.into() },
+        KinesisError::resume(stream(), shard(), 1, 1, foreign().into()),
+        KinesisError::from_stream_call("s", failure(raw)),
+        KinesisError::from_stream_call("s", failure("failed").caused_by(foreign())),
+        store(crate::StoreError::new(raw)),
+        store(crate::StoreError::new("failed").caused_by(foreign())),
+    ];
+    for error in errors {
+        // What `?` in `main` prints, with this error type and with `anyhow`.
+        for printed in [format!("{error:?}"), format!("{:?}", anyhow::Error::from(error))] {
+            assert!(printed.contains(escaped), "{printed:?}");
+        }
+    }
+}
