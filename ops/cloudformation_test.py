@@ -242,7 +242,7 @@ class Deployments(unittest.TestCase):
                 return subprocess.check_output([TOOL, *command.split()], env=environment, text=True, timeout=60)
 
             # moto copies the records of a split shard into a child, so the malformed one has two letters.
-            self.assertIn("Published 2 records", run("redrive quakes-dead --apply"))
+            self.assertIn("Published 2 records", run("redrive quakes-dead --apply --first-run"))
             self.assertIn("malformed", run("tail quakes-dead --from horizon --no-follow"))
             for command in ["shards", "leases", "lag", "reset --consumer pager --to horizon --apply"]:
                 run(f"{command} --stream quakes")

@@ -20,8 +20,7 @@ use crate::{
     stream_client::StreamClient,
 };
 
-/// The region for a local (plain HTTP) endpoint without `--region`. With `--profile`, a region from the environment or
-/// the profile takes precedence.
+/// The region for a local (plain HTTP) endpoint, unless `--region`, the environment or the profile names another.
 pub(crate) const LOCAL_REGION: &str = "us-east-1";
 
 /// The timeout for each attempt of an AWS call, so that a dead connection cannot hang the program.
@@ -192,16 +191,18 @@ impl Access {
             loader = loader.endpoint_url(endpoint);
         }
         let is_local = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
-        let mut region = RegionProviderChain::first_try(self.region.clone().map(Region::new));
+        let mut profile_region = ProfileFileRegionProvider::builder();
         if let Some(profile) = &self.profile {
             check_profile(profile).await?;
-            region = region.or_else(EnvironmentVariableRegionProvider::new());
-            region = region.or_else(ProfileFileRegionProvider::builder().profile_name(profile).build());
-        }
-        let region = region.or_else(is_local.then_some(Region::from_static(LOCAL_REGION))).region().await;
-        if let Some(profile) = &self.profile {
+            profile_region = profile_region.profile_name(profile);
             loader = loader.profile_name(profile);
         }
+        let region = RegionProviderChain::first_try(self.region.clone().map(Region::new))
+            .or_else(EnvironmentVariableRegionProvider::new())
+            .or_else(profile_region.build())
+            .or_else(is_local.then_some(Region::from_static(LOCAL_REGION)))
+            .region()
+            .await;
         if region.is_some() || self.profile.is_some() {
             loader = loader.region(region);
         }

@@ -12,9 +12,9 @@ Exit codes:
   1  a call failed
   2  the options are wrong
   3  refused, and nothing was changed: somebody holds a lease, a row changed meanwhile, no such record, the stream to
-     create exists, another redrive runs, or the stream ignores keys
-  4  the lag is above --max
-  5  put, redrive: some of the input is malformed or too large, and was not published";
+     create exists, another redrive runs, a first redrive is not confirmed, or the stream ignores keys
+  4  lag --max: the lag is above it, or a checkpoint has expired; redrive --check: dead letters are pending
+  5  put, redrive: some of the input is malformed, too large or failed in --transform, and was not published";
 
 /// An error with a dedicated exit code. Any other error, such as a failed call, exits with code 1.
 #[derive(Debug, Error)]
@@ -25,9 +25,9 @@ pub(crate) enum CliError {
     /// The command was refused, and changed nothing.
     #[error("{0}")]
     Refused(String),
-    /// The lag exceeds `--max`.
+    /// `lag --max` or `redrive --check` has found what it looks for.
     #[error("{0}")]
-    TooFarBehind(String),
+    CheckFailed(String),
     /// Some of the input cannot be published.
     #[error("{0}")]
     BadInput(String),
@@ -39,7 +39,7 @@ impl CliError {
         match self {
             Self::Usage(_) => 2,
             Self::Refused(_) => 3,
-            Self::TooFarBehind(_) => 4,
+            Self::CheckFailed(_) => 4,
             Self::BadInput(_) => 5,
         }
     }

@@ -1,6 +1,8 @@
 //! Escapes text so that it cannot control the terminal. Does no I/O.
 
-use std::fmt::Write;
+use std::{fmt::Write, io};
+
+use serde_json::ser::Formatter;
 
 /// Returns whether a terminal would interpret `ch` as a control character, reorder the line around it, or hide it. The
 /// zero-width joiners that scripts and emoji use count as ordinary text.
@@ -32,12 +34,17 @@ pub(crate) fn lines(text: &str) -> String {
     })
 }
 
-/// Escapes compact JSON with sequences such as `\u202e`, without changing its value.
-pub(crate) fn json(json: &str) -> String {
-    escape_with(json, |escaped, ch| {
-        // Writing to a `String` cannot fail.
-        let _ = write!(escaped, "\\u{:04x}", u32::from(ch));
-    })
+/// Formats compact JSON, and escapes its strings with sequences such as `\u202e`, without changing their values.
+pub(crate) struct JsonFormatter;
+
+impl Formatter for JsonFormatter {
+    fn write_string_fragment<W: io::Write + ?Sized>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
+        let escaped = escape_with(fragment, |escaped, ch| {
+            // Writing to a `String` cannot fail.
+            let _ = write!(escaped, "\\u{:04x}", u32::from(ch));
+        });
+        writer.write_all(escaped.as_bytes())
+    }
 }
 
 #[cfg(test)]
@@ -61,7 +68,9 @@ mod tests {
     #[test]
     fn escaped_json_has_the_same_value() {
         let all: String = ('\0'..=char::MAX).filter(|letter| needs_escape(*letter)).chain(['\\', '🌋']).collect();
-        let escaped = json(&serde_json::to_string(&all).unwrap());
+        let mut json = serde_json::Serializer::with_formatter(Vec::new(), JsonFormatter);
+        serde::Serialize::serialize(&all, &mut json).unwrap();
+        let escaped = String::from_utf8(json.into_inner()).unwrap();
         assert!(!escaped.contains(needs_escape), "{escaped:?}");
         assert_eq!(serde_json::from_str::<String>(&escaped).unwrap(), all);
     }

@@ -1,10 +1,13 @@
 //! The JSON form of a record. `tail --json` writes it, and `put` reads it back without loss.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use aws_smithy_types::base64;
 use kinesis_stream::{Outgoing, Record};
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer as _,
+    de::{MapAccess, Visitor},
+};
 use serde_json::{Map, Value, json, value::RawValue};
 
 use crate::output;
@@ -48,12 +51,41 @@ pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
 /// letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of an
 /// input with this, to decide whether to restore records or to publish the lines as payloads.
 pub(crate) fn is_record(text: &str) -> bool {
-    serde_json::from_str::<BTreeMap<String, &RawValue>>(text).is_ok_and(|fields| {
-        let has = |name: &str| fields.contains_key(name);
-        ["arrived_at", "shard", "sequence_number", "partition_key", "headers"].into_iter().all(has)
-            && (has("payload") || has("payload_base64"))
-            && !has("format")
+    let names =
+        ["arrived_at", "shard", "sequence_number", "partition_key", "headers", "payload", "payload_base64", "format"];
+    find_fields(text, names).is_ok_and(|[required @ .., payload, payload_base64, format]| {
+        required.iter().all(Option::is_some) && payload.or(payload_base64).is_some() && format.is_none()
     })
+}
+
+/// Returns the values of some fields of a JSON object. Its memory does not grow with the number of other fields.
+pub(crate) fn find_fields<'a, const N: usize>(
+    object: &'a str,
+    names: [&str; N],
+) -> serde_json::Result<[Option<&'a RawValue>; N]> {
+    struct Finder<'n, const N: usize>([&'n str; N]);
+
+    impl<'de, const N: usize> Visitor<'de> for Finder<'_, N> {
+        type Value = [Option<&'de RawValue>; N];
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a map")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+            let mut found = [None; N];
+            while let Some((name, value)) = fields.next_entry::<String, &RawValue>()? {
+                for (slot, _) in found.iter_mut().zip(self.0).filter(|(_, wanted)| *wanted == name) {
+                    *slot = Some(value);
+                }
+            }
+            Ok(found)
+        }
+    }
+
+    let mut parser = serde_json::Deserializer::from_str(object);
+    let found = parser.deserialize_map(Finder(names))?;
+    parser.end().map(|()| found)
 }
 
 /// The fields of a `tail --json` record that `put` reads.

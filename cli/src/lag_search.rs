@@ -26,9 +26,11 @@ pub(crate) struct ShardLag {
     pub(crate) lag: Duration,
     /// Whether the search has found neither a record nor the tip yet, so that the true lag may be lower, down to zero.
     pub(crate) is_upper_bound: bool,
-    /// The arrival time of the record at the checkpoint, in Unix milliseconds. `None` if the checkpoint is a timestamp
-    /// and no record follows it.
+    /// The arrival time of the record at the checkpoint, in Unix milliseconds. `None` if that record is gone, or if the
+    /// checkpoint is a timestamp and no record follows it.
     pub(crate) arrived_at: Option<i64>,
+    /// Whether the checkpoint names a record, and the search has passed its place without finding it.
+    pub(crate) is_record_gone: bool,
 }
 
 /// The search for the first record that a checkpoint does not cover. The caller performs the reads.
@@ -39,8 +41,9 @@ pub(crate) struct LagSearch {
     pub(crate) quiet_until: Option<i64>,
     /// The shard iterator for the next read.
     iterator: Option<String>,
-    /// The arrival time of the first record that was read, in Unix milliseconds.
+    /// The arrival time of the checkpoint's record, or of the first one after its timestamp, in Unix milliseconds.
     arrived_at: Option<i64>,
+    has_found_checkpoint: bool,
     state: LagSearchState,
 }
 
@@ -57,7 +60,14 @@ impl LagSearch {
     /// Starts a search. `iterator` points at the checkpoint's record or timestamp, or at the oldest record if Kinesis
     /// rejected the checkpoint.
     pub(crate) fn new(checkpoint: Checkpoint, iterator: Option<String>) -> Self {
-        Self { checkpoint, quiet_until: None, iterator, arrived_at: None, state: LagSearchState::AtTip }
+        Self {
+            checkpoint,
+            quiet_until: None,
+            iterator,
+            arrived_at: None,
+            has_found_checkpoint: false,
+            state: LagSearchState::AtTip,
+        }
     }
 
     /// Returns the iterator and the record limit for the next read in the search for the first unsettled record, whose
@@ -88,7 +98,13 @@ impl LagSearch {
     /// The search ends at the first record after the checkpoint, whose age is the lag.
     pub(crate) fn on_page(&mut self, page: Page, now: i64) {
         let Page { behind, records, next_iterator } = page;
-        self.arrived_at = self.arrived_at.or_else(|| records.first()?.1);
+        if let Some((number, arrived_at)) = records.first()
+            && !self.has_found_checkpoint
+            && self.named_record().is_none_or(|named| named == number)
+        {
+            self.has_found_checkpoint = true;
+            self.arrived_at = *arrived_at;
+        }
         let settled = match &self.checkpoint {
             Checkpoint::After(settled) => Some(settled.sequence_number().as_str()),
             _ => None,
@@ -111,7 +127,16 @@ impl LagSearch {
             LagSearchState::AtTip => (Duration::ZERO, false),
             LagSearchState::FoundRecord(arrived_at) => (elapsed_between(arrived_at, now), false),
         };
-        ShardLag { lag, is_upper_bound, arrived_at: self.arrived_at }
+        let is_record_gone = self.named_record().is_some() && !self.has_found_checkpoint && !is_upper_bound;
+        ShardLag { lag, is_upper_bound, arrived_at: self.arrived_at, is_record_gone }
+    }
+
+    fn named_record(&self) -> Option<&str> {
+        match &self.checkpoint {
+            Checkpoint::After(number) => Some(number.sequence_number().as_str()),
+            Checkpoint::At(number) => Some(number.as_str()),
+            _ => None,
+        }
     }
 }
 
@@ -144,8 +169,6 @@ mod tests {
             (&after, vec![page(90, &[10]), page(40, &[])], 40, true),
             (&after, vec![page(90, &[10]), page(40, &[]), page(0, &[70])], 30, false),
             (&after, vec![page(80, &[10, 20])], 80, false),
-            // The record of the checkpoint has expired.
-            (&after, vec![page(70, &[20, 30])], 80, false),
             (&at, vec![page(0, &[10])], 90, false),
             (&at, vec![page(91, &[10])], 91, false),
             (&since, vec![page(0, &[101])], 0, false),
@@ -159,8 +182,23 @@ mod tests {
                 search.on_page(page.clone(), 100_000);
             }
             let arrived_at = pages[0].records.first().and_then(|record| record.1);
-            let expected = ShardLag { lag: Duration::from_secs(lag), is_upper_bound, arrived_at };
+            let expected =
+                ShardLag { lag: Duration::from_secs(lag), is_upper_bound, arrived_at, is_record_gone: false };
             assert_eq!(search.lag(100_000), expected, "{checkpoint} {pages:?}");
+        }
+    }
+
+    #[test]
+    fn the_age_of_a_later_record_is_not_that_of_the_checkpoint() {
+        // The page, the lag at 100 s, and whether the checkpoint's record is gone.
+        let table = [(page(70, &[20, 30]), 80, true), (page(0, &[]), 0, true), (page(70, &[]), 70, false)];
+        for checkpoint in [Checkpoint::After(SequenceNumber::from("10").into()), Checkpoint::At("10".into())] {
+            for (page, lag, is_record_gone) in table.clone() {
+                let mut search = LagSearch::new(checkpoint.clone(), Some("first".to_owned()));
+                search.on_page(page, 100_000);
+                let found = search.lag(100_000);
+                assert_eq!((found.lag.as_secs(), found.arrived_at, found.is_record_gone), (lag, None, is_record_gone));
+            }
         }
     }
 

@@ -86,8 +86,16 @@ pub(crate) async fn collect_rows(access: &Access, watch: Duration, reads: u32) -
         .measure_lags(shard_checkpoints(&shards, &leases), description.clock, reads, &mut LagSearches::new())
         .await;
     let service_now = description.clock.now();
-    let snapshot =
-        ConsumerSnapshot { shards: &shards, leases: &leases, tracker: &tracker, lags: &lags, now, service_now };
+    let retention = description.retention(access.is_for_kcl());
+    let snapshot = ConsumerSnapshot {
+        shards: &shards,
+        leases: &leases,
+        tracker: &tracker,
+        lags: &lags,
+        now,
+        service_now,
+        retention,
+    };
     let mut rows = snapshot.rows();
     for row in rows.iter_mut().filter(|row| watch.is_zero() && row.state == State::Silent) {
         row.state = State::Held;

@@ -13,7 +13,7 @@
 //!
 //! The decision logic is pure and has table-driven tests: `liveness` (which lease holders are alive), `lineage` (the
 //! shard tree), `reset/plan` (the checkpoints that a reset writes), `lag_search` (how far a checkpoint is behind),
-//! `top/history` (rates) and `keys/load_counter` (whether a split helps).
+//! `expiry` (whether it has expired), `top/history` (rates) and `keys/load_counter` (whether a split helps).
 //!
 //! Text is printed through `output`, which escapes it and does not panic on a closed pipe.
 
@@ -31,6 +31,7 @@ mod credentials;
 mod demo;
 mod edit;
 mod escape;
+mod expiry;
 mod globals;
 mod hints;
 mod json_record;

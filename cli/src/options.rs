@@ -114,7 +114,7 @@ pub(crate) enum Command {
     Put(put::PutOptions),
     /// Create a stream, and wait until it takes records
     Create(create::CreateOptions),
-    /// Count dead letters by reason; publishes their records again if --apply is given
+    /// Count dead letters by reason; with --apply, publish their records again, repair them or dismiss them
     #[command(after_help = redrive::ABOUT)]
     Redrive(redrive::RedriveOptions),
     /// Run emulators of Kinesis and DynamoDB on this host, with their data in memory

@@ -1,7 +1,7 @@
 //! Prints human-readable tables and machine-readable JSON.
 
 use std::{
-    io::{self, Write},
+    io::{self, BufWriter, Write},
     sync::OnceLock,
     time::{Duration, SystemTime},
 };
@@ -74,7 +74,10 @@ pub(crate) fn register_progress_bar(bar: &ProgressBar) {
 
 /// Prints one JSON object on one line.
 pub(crate) fn print_json(object: &impl Serialize) -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{}", escape::json(&serde_json::to_string(object)?))
+    let mut out = BufWriter::new(io::stdout().lock());
+    object.serialize(&mut serde_json::Serializer::with_formatter(&mut out, escape::JsonFormatter))?;
+    writeln!(out)?;
+    out.flush()
 }
 
 /// Creates a text cell. The text is escaped, because it may come from a lease table or a stream.

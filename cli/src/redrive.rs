@@ -1,6 +1,11 @@
 //! `kinesis-stream redrive`
 
-use std::{error::Error, io, path::PathBuf, pin::pin};
+use std::{
+    error::Error,
+    io::{self, IsTerminal},
+    path::{Path, PathBuf},
+    pin::pin,
+};
 
 use anyhow::{Result, anyhow};
 use clap::{Args, parser::ValueSource};
@@ -18,6 +23,7 @@ mod publisher;
 mod redrive_log;
 mod run;
 mod stats;
+mod transform;
 
 pub(crate) const ABOUT: &str = "\
 STREAM is the stream of the dead letters, in any of their formats. Each record returns to the stream that it came from,
@@ -25,16 +31,21 @@ with its key and its headers, and in the order of the letters of its key. It arr
 all consumers of that stream. To keep their order, the letters of one key go one at a time, with a round trip for each.
 If a record was too large for its letter, it is read from the stream that it came from, until it expires there.
 
-A file on this host notes each record that is published. So no later run publishes it to the same stream again, whatever
-its filters, and a record with two dead letters is published once. Runs on other hosts or by other users need the same
-file: see --state. If a run is killed, the next one publishes the records that were in flight again, and says how
-many.";
+A file on this host notes each record that is published, and each letter that is dismissed. So no later run publishes a
+record to the same stream again, whatever its filters, and a record with two dead letters is published once. Runs on
+other hosts or by other users need the same file: see --state. If a run is killed, the next one publishes the records
+that were in flight again, and says how many.
+
+--transform runs its command in the shell, once for each payload, which is its standard input. Its standard output is
+the new payload, byte for byte: `jq -cj` adds no line feed. A letter stays pending if the command fails, prints nothing
+or takes over a minute. Without --apply, the command runs for the first five pending letters.";
 
 /// How many partition keys are published concurrently. This is the number of records that fit in one `PutRecords`
 /// request.
 const MAX_CONCURRENT_KEYS: usize = 500;
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct RedriveOptions {
     #[command(flatten)]
     filter: Filter,
@@ -44,17 +55,29 @@ pub(crate) struct RedriveOptions {
     /// Only letters that were written before this position
     #[arg(long, value_name = "POSITION", default_value = "now", allow_hyphen_values = true)]
     until: PositionArg,
-    /// Stop after N records that are not published yet
+    /// Stop after N pending letters
     #[arg(short = 'n', long, value_name = "N")]
     limit: Option<u64>,
     /// Publish to this stream, not to those that the records came from
     #[arg(long, value_name = "STREAM")]
     to: Option<String>,
-    /// Publish the records; without it, this only counts them
+    /// Repair each payload with this shell command, such as "jq -cj '.items //= []'"
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    transform: Option<String>,
+    /// Dismiss the letters instead of publishing their records, so that they are no longer pending
+    #[arg(long, conflicts_with_all = ["to", "transform"])]
+    dismiss: bool,
+    /// End with exit code 4 if letters are pending, and say when the oldest expires
+    #[arg(long, conflicts_with_all = ["apply", "dismiss", "transform", "limit"])]
+    check: bool,
+    /// Publish the records, or dismiss the letters; without it, this only counts them
     #[arg(long)]
     apply: bool,
-    /// The file that notes what was published [default: kinesis-stream/redrive-STREAM.log in `$XDG_STATE_HOME` or in
-    /// ~/.local/state]
+    /// Confirm that nobody has redriven these letters, so that --apply may create the state file
+    #[arg(long)]
+    first_run: bool,
+    /// The file that notes what was published or dismissed [default: kinesis-stream/redrive-STREAM.log in
+    /// `$XDG_STATE_HOME` or in ~/.local/state]
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
     #[command(flatten)]
@@ -115,7 +138,7 @@ fn stream_name(stream: &str) -> &str {
     stream.rsplit('/').next().unwrap_or(stream)
 }
 
-/// Counts the selected dead letters and, with `--apply`, publishes their records again.
+/// Counts the selected dead letters and, with `--apply`, publishes their records again or dismisses them.
 pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -> Result<()> {
     let (name, client) = (access.stream_name()?, access.stream().await?);
     if options.to.as_deref().map(stream_name) == Some(stream_name(name)) {
@@ -144,6 +167,11 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
         }
     }
     let path = options.state.clone().map_or_else(|| redrive_log::default_path(stream_name(name)), Ok)?;
+    // `RedriveLog` reports a file that cannot be looked at.
+    let is_first_run = path.try_exists().is_ok_and(|exists| !exists);
+    if options.apply && is_first_run && !options.first_run {
+        confirm_first_run(&path)?;
+    }
     let publish_log = if options.apply { RedriveLog::open(&path)? } else { RedriveLog::read(&path)? };
 
     let broker = access.broker().await?.lease_store(MemoryLeaseStore::new()).connect().await?;
@@ -153,7 +181,7 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
     let letters =
         letters.start_at(options.from.start_within_retention(description)).stop_at(options.until.position.clone());
     let publisher = options.apply.then(|| RedrivePublisher::new(broker.publisher()));
-    let run = RedriveRun::new(options, description, publish_log, publisher, Fetcher::new(access));
+    let run = RedriveRun::new(options, description, publish_log, (publisher, Fetcher::new(access)), json);
     let read = process_letters(broker.subscribe(letters).await?, &run).await;
     let (stats, ended) = run.finish();
     // `read` and `ended` say why the read was cut short, if it was.
@@ -164,10 +192,43 @@ pub(crate) async fn run(options: &RedriveOptions, access: &Access, json: bool) -
         // Skip the summary, which would wrongly say that there is nothing to publish.
         return ended;
     }
-    let printed = stats.print(options.apply.then_some(&path), json);
+    let printed = stats.print(options.apply.then_some(&path), options.dismiss, json);
     ended?;
-    stats.check_no_rejects(options.apply)?;
+    if options.check {
+        let checked = stats.check_none_pending(description.retention_millis(), description.clock.now());
+        if checked.is_err() && is_first_run {
+            output::print_stderr(&format!("note: {}", no_earlier_run(&path)));
+        }
+        checked?;
+    }
+    if options.apply || options.check {
+        stats.check_no_rejects()?;
+    }
     Ok(printed?)
+}
+
+fn no_earlier_run(path: &Path) -> String {
+    format!(
+        "no earlier run is known, because {} does not exist. If another user or host has redriven these letters, \
+         name their file with --state",
+        path.display()
+    )
+}
+
+/// Asks whether to go on without a state file. Refuses if there is no terminal to ask on.
+fn confirm_first_run(path: &Path) -> Result<()> {
+    let problem = format!("{}, or their records would be published twice", no_earlier_run(path));
+    if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+        return Err(CliError::Refused(format!("{problem}. Otherwise add --first-run")).into());
+    }
+    output::print_stderr(&format!("note: {problem}"));
+    output::print_stderr("Is this the first run? [y/N]");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if ["y", "yes"].iter().any(|yes| answer.trim().eq_ignore_ascii_case(yes)) {
+        return Ok(());
+    }
+    Err(CliError::Refused("nothing was changed".to_owned()).into())
 }
 
 /// Returns a stream that yields on Ctrl-C, on `SIGTERM` from a supervisor, and on `SIGHUP` from a closed terminal.

@@ -1,6 +1,10 @@
 //! Combines the shard listing, lease rows, holder liveness and lag into one report row per shard. Does no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Not,
+    time::Duration,
+};
 
 use comfy_table::Color;
 use kinesis_stream::{Checkpoint, CrashLoop, Lease, Leases, ShardId};
@@ -8,12 +12,15 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::{
+    expiry::Retention,
     lag_search::{ShardLag, elapsed_between},
     lineage::Shard,
     liveness::{HolderLiveness, LivenessTracker},
     output,
     stream_client::LagByShard,
 };
+
+const EXPIRED: &str = "expired";
 
 /// The state of a shard's lease, as the `STATE` column shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -83,6 +90,9 @@ pub(crate) struct ShardRow {
     /// The time since `checkpoint_arrived_at`, serialized in seconds.
     #[serde(rename = "checkpoint_age_seconds", serialize_with = "seconds")]
     pub(crate) age: Option<Duration>,
+    /// Whether records after the checkpoint may have expired unread.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(crate) checkpoint_expired: bool,
     /// How far the checkpoint is behind the tip, serialized in seconds.
     #[serde(rename = "lag_seconds", serialize_with = "seconds")]
     pub(crate) lag: Option<Duration>,
@@ -118,6 +128,7 @@ impl ShardRow {
             checkpoint: None,
             checkpoint_arrived_at: None,
             age: None,
+            checkpoint_expired: false,
             lag: None,
             lag_is_upper_bound: false,
             crash_loop: None,
@@ -151,7 +162,7 @@ impl ShardRow {
         match measured {
             None => self,
             Some(Err(error)) => Self { error: Some(error.clone()), ..self },
-            Some(Ok(ShardLag { lag, is_upper_bound, arrived_at })) => Self {
+            Some(Ok(ShardLag { lag, is_upper_bound, arrived_at, .. })) => Self {
                 lag_is_upper_bound: *is_upper_bound,
                 lag: Some(*lag),
                 checkpoint_arrived_at: *arrived_at,
@@ -162,6 +173,9 @@ impl ShardRow {
     }
 
     pub(crate) fn lag_text(&self) -> Option<String> {
+        if self.checkpoint_expired {
+            return Some(EXPIRED.to_owned());
+        }
         let prefix = if self.lag_is_upper_bound { "≤" } else { "" };
         self.lag.map(|lag| format!("{prefix}{}", output::format_duration(lag)))
     }
@@ -172,7 +186,7 @@ impl ShardRow {
     }
 
     pub(crate) fn age_text(&self) -> Option<String> {
-        self.age.map(output::format_duration)
+        if self.checkpoint_expired { Some(EXPIRED.to_owned()) } else { self.age.map(output::format_duration) }
     }
 }
 
@@ -187,6 +201,7 @@ pub(crate) struct ConsumerSnapshot<'a> {
     pub(crate) now: Instant,
     /// The time by the service's clock, in Unix milliseconds.
     pub(crate) service_now: i64,
+    pub(crate) retention: Retention,
 }
 
 impl ConsumerSnapshot<'_> {
@@ -199,10 +214,27 @@ impl ConsumerSnapshot<'_> {
     pub(crate) fn rows(&self) -> Vec<ShardRow> {
         let mut rows: BTreeMap<ShardId, ShardRow> =
             self.shards.iter().map(|shard| (shard.id.clone(), self.unread_row(shard))).collect();
+        let with_started_child: BTreeSet<_> = self.leases.rows.iter().flat_map(|lease| &lease.parents).collect();
         for lease in &self.leases.rows {
+            let shard = &lease.key.shard;
+            let measured = self.lags.get(shard);
             let row = ShardRow::from_lease(lease, self.tracker.liveness(lease, self.now));
-            let row = row.with_lag(self.lags.get(&lease.key.shard), self.service_now);
-            rows.insert(lease.key.shard.clone(), row);
+            let mut row = row.with_lag(measured, self.service_now);
+            row.checkpoint_expired = match measured {
+                Some(Ok(lag)) => self.retention.has_expired(lease, lag),
+                // The whole shard is gone. Its row can outlast the consumer's move to the children.
+                Some(Err(_)) => {
+                    !rows.contains_key(shard)
+                        && !with_started_child.contains(shard)
+                        && lease.is_of_stream(self.retention.created)
+                }
+                None => false,
+            };
+            if row.checkpoint_expired {
+                row.checkpoint_arrived_at = None;
+                row.age = None;
+            }
+            rows.insert(shard.clone(), row);
         }
         for unreadable in &self.leases.unreadable {
             let shard = unreadable.key.shard.clone();
@@ -237,7 +269,7 @@ mod tests {
             lease("gone"),
         ]);
         leases.push(LeaseKey::new("c", "s", "c"), Err(StoreError::new("a row makes no sense")));
-        let progress = ShardLag { lag: Duration::from_millis(1_500), is_upper_bound: false, arrived_at: Some(2_000) };
+        let progress = ShardLag { lag: Duration::from_millis(1_500), arrived_at: Some(2_000), ..ShardLag::default() };
         let progress = [("b".into(), Ok(progress))].into();
         let (shards, holders, now) = (listing("a! b<a c<a d<a"), LivenessTracker::default(), Instant::now());
         let moment = ConsumerSnapshot {
@@ -247,6 +279,7 @@ mod tests {
             lags: &progress,
             now,
             service_now: 5_000,
+            retention: Retention::default(),
         };
         let rows = moment.rows();
         let short: Vec<_> = rows.iter().map(|row| (row.shard.as_str(), row.state, row.closed)).collect();

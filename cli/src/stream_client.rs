@@ -27,9 +27,13 @@ use kinesis_stream::{Checkpoint, ShardId};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    expiry::Retention,
     lag_search::{LagSearch, Page, ShardLag},
     lineage::Shard,
 };
+
+/// The largest record size that any stream allows.
+pub(crate) const MAX_RECORD_BYTES: usize = 10 << 20;
 
 /// The maximum number of shards that are read concurrently.
 pub(crate) const MAX_CONCURRENT_READS: usize = 32;
@@ -63,6 +67,19 @@ pub(crate) struct StreamInfo {
     pub(crate) retention_hours: Option<i32>,
     /// Whether the record distribution strategy is `AUTO`, so that partition keys do not select the shard.
     pub(crate) ignores_keys: bool,
+}
+
+impl StreamInfo {
+    /// Returns for how long the stream keeps a record, in milliseconds.
+    pub(crate) fn retention_millis(self) -> Option<i64> {
+        self.retention_hours.map(|hours| i64::from(hours) * 3_600_000)
+    }
+
+    /// Returns what the stream retains now.
+    pub(crate) fn retention(self, is_for_kcl: bool) -> Retention {
+        let horizon = self.retention_millis().map(|millis| self.clock.now().saturating_sub(millis));
+        Retention { horizon, created: self.created, is_for_kcl }
+    }
 }
 
 /// An estimate of the service's clock, which assigns the arrival times of records. It adds the locally elapsed time to

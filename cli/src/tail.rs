@@ -3,12 +3,14 @@
 use std::{
     io::{self, IsTerminal, Write},
     iter,
+    time::SystemTime,
 };
 
 use anyhow::Result;
 use clap::Args;
-use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, prelude::*};
-use serde_json::{Value, json};
+use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, payload::LogEvent, prelude::*};
+use serde::Serialize;
+use serde_json::Value;
 use tokio::signal;
 
 use self::decoded_payload::DecodedPayload;
@@ -44,7 +46,8 @@ pub(crate) struct TailOptions {
     /// Only records with this partition key; may be repeated
     #[arg(long, value_name = "KEY")]
     key: Vec<String>,
-    /// Only records or log events that contain this text once they are decoded
+    /// Only records that contain this text once they are decoded; of log events, those with it in their message,
+    /// account, log group, log stream or extracted fields
     #[arg(long, value_name = "TEXT")]
     contains: Option<String>,
     /// Stop after N records
@@ -95,7 +98,7 @@ impl TailOptions {
     /// Prints one record as JSON, as a raw payload, or as human-readable lines.
     fn print(&self, record: &Record, content: &DecodedPayload, json: bool) -> io::Result<()> {
         if json {
-            return output::print_json(&record_json(record, content));
+            return output::print_json(&RecordJson::new(record, content));
         }
         let content = match content {
             // Keep the Glue header in raw output, because the program that reads it needs the header to find the
@@ -115,7 +118,10 @@ impl TailOptions {
                 out.write_all(escaped.as_ref().map_or(text, String::as_bytes)).and_then(|()| out.write_all(b"\n"))
             });
         }
-        format_lines(record, content).iter().try_for_each(|line| output::print_line(line))
+        match content {
+            DecodedPayload::Events(events) => events.iter().try_for_each(|it| output::print_line(&format_event(it))),
+            _ => output::print_line(&format_record(record, content)),
+        }
     }
 }
 
@@ -194,42 +200,54 @@ async fn print_all(mut records: Subscription, options: &TailOptions, json: bool)
     Ok(())
 }
 
-/// Formats a record as one line with its time, shard, partition key, headers and payload. A CloudWatch Logs record gets
-/// one line per event instead, with the event's time, log group, log stream and message.
-fn format_lines(record: &Record, content: &DecodedPayload) -> Vec<String> {
-    let time =
-        |time: Option<_>| output::or_placeholder(time.and_then(output::format_system_time).as_deref()).to_owned();
-    if let DecodedPayload::Events(events) = content {
-        let line = |event: &kinesis_stream::payload::LogEvent| {
-            let message = event.message.trim_end();
-            format!("{}  {}  {}  {message}", time(Some(event.timestamp)), event.log_group, event.log_stream)
-        };
-        return events.iter().map(line).collect();
-    }
+fn format_time(time: Option<SystemTime>) -> String {
+    output::or_placeholder(time.and_then(output::format_system_time).as_deref()).to_owned()
+}
+
+/// Formats an event of CloudWatch Logs as one line with its time, log group, log stream and message.
+fn format_event(event: &LogEvent) -> String {
+    let time = format_time(Some(event.timestamp));
+    format!("{time}  {}  {}  {}", event.log_group, event.log_stream, event.message.trim_end())
+}
+
+/// Formats a record as one line with its time, shard, partition key, headers and payload.
+fn format_record(record: &Record, content: &DecodedPayload) -> String {
     let key = output::or_placeholder(record.partition_key());
-    let mut columns = vec![time(record.arrived_at()), record.shard().to_string(), key.to_owned()];
+    let mut columns = vec![format_time(record.arrived_at()), record.shard().to_string(), key.to_owned()];
     columns.extend(record.headers().iter().map(|(name, value)| format!("{name}={}", String::from_utf8_lossy(value))));
     if let DecodedPayload::Glue(glue) = content {
         columns.push(format!("schema_version_id={}", glue.schema_version_id));
     }
     columns.extend(content.texts(record.payload()).into_iter().map(|text| String::from_utf8_lossy(text).into_owned()));
-    vec![columns.join("  ")]
+    columns.join("  ")
 }
 
-/// Returns the JSON for `tail --json`: the stored record, plus its decoded content or the decoding error.
-fn record_json(record: &Record, content: &DecodedPayload) -> Value {
-    let mut object = json_record::write(record);
-    match content {
-        DecodedPayload::Stored => {}
-        DecodedPayload::Decompressed(bytes) => return json_record::with_bytes(object, "decoded", bytes),
-        DecodedPayload::Events(events) => object["log_events"] = json!(events),
-        DecodedPayload::Glue(glue) => {
-            object["schema_version_id"] = glue.schema_version_id.to_string().into();
-            return json_record::with_bytes(object, "decoded", &glue.body);
+/// The JSON for `tail --json`: the stored record, plus its decoded content or the decoding error.
+#[derive(Serialize)]
+struct RecordJson<'a> {
+    #[serde(flatten)]
+    object: Value,
+    /// Borrowed, because a `Value` would copy the names that the events share for each event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log_events: Option<&'a [LogEvent]>,
+}
+
+impl<'a> RecordJson<'a> {
+    fn new(record: &Record, content: &'a DecodedPayload) -> Self {
+        let mut object = json_record::write(record);
+        let mut log_events = None;
+        match content {
+            DecodedPayload::Stored => {}
+            DecodedPayload::Decompressed(bytes) => object = json_record::with_bytes(object, "decoded", bytes),
+            DecodedPayload::Events(events) => log_events = Some(&events[..]),
+            DecodedPayload::Glue(glue) => {
+                object["schema_version_id"] = glue.schema_version_id.to_string().into();
+                object = json_record::with_bytes(object, "decoded", &glue.body);
+            }
+            DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) => {
+                object["decode_error"] = error.as_str().into();
+            }
         }
-        DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) => {
-            object["decode_error"] = error.as_str().into();
-        }
+        Self { object, log_events }
     }
-    object
 }

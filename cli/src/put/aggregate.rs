@@ -6,6 +6,9 @@ use prost::Message;
 
 const MAGIC: &[u8] = b"\xf3\x89\x9a\xc2";
 
+/// The maximum size of a key, in bytes. It fits the 256 characters that Kinesis allows.
+const MAX_KEY_BYTES: usize = 1_024;
+
 /// The protobuf message of a KPL aggregate. Its records refer to their keys by index.
 #[derive(Message)]
 pub(super) struct Aggregate {
@@ -35,6 +38,15 @@ impl Aggregate {
             return None;
         }
         Self::decode(message).ok().filter(|aggregate| !aggregate.records.is_empty())
+    }
+
+    /// Fails if a key is too long, because each user record would copy it. `outer_key` is that of the whole record.
+    pub(super) fn check_keys(&self, outer_key: Option<&str>) -> Result<(), String> {
+        let mut keys = self.keys.iter().chain(&self.hash_keys).map(String::as_str).chain(outer_key);
+        if keys.any(|key| key.len() > MAX_KEY_BYTES) {
+            return Err(format!("the aggregated record has a key of over {MAX_KEY_BYTES} bytes; correct its producer"));
+        }
+        Ok(())
     }
 
     /// Returns the partition key, explicit hash key and data of each user record.

@@ -46,8 +46,9 @@ pub(super) fn detect_by_content(head: &[u8]) -> Option<String> {
     let control_bytes = head.iter().filter(|byte| matches!(byte, 0 | 4..=6 | 0x0e..=0x19 | 0x7f)).count();
     let is_utf8 = str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none());
     let one_in = if is_utf8 { 100 } else { 1_000 };
-    (control_bytes >= 2 && control_bytes * one_in > head.len())
-        .then(|| advice("binary, or text with NUL bytes", "convert it to UTF-8 text"))
+    (control_bytes >= 2 && control_bytes * one_in > head.len()).then(|| {
+        advice("binary, or text with NUL bytes, such as UTF-16 without a byte order mark", "convert it to UTF-8 text")
+    })
 }
 
 fn advice(description: &str, remedy: &str) -> String {

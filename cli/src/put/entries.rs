@@ -246,7 +246,7 @@ mod tests {
 
     fn read(bytes: impl Read) -> io::Result<Vec<String>> {
         let mut entries = Vec::new();
-        split(input::decode_text(bytes)?, None, &mut |place, entry| {
+        split(input::decode_text(bytes, true)?.reader, None, &mut |place, entry| {
             entries.push(entry.unwrap_or_else(|problem| format!("{place}: {problem}")));
             ControlFlow::Continue(())
         })?;
@@ -284,9 +284,11 @@ mod tests {
             format!("\n[\n{pretty},\n  {b}\n]\n"),
             format!("{pretty}\n{b}\n"),
         ];
-        for text in texts.iter().flat_map(|text| [text.clone(), format!("\u{feff}{text}")]) {
-            let utf_16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<_>>();
-            for bytes in [text.clone().into_bytes(), utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
+        for text in texts {
+            let marked = format!("\u{feff}{text}");
+            let utf_16 = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect::<Vec<_>>();
+            let utf_8 = [&text, &marked].map(|text| text.clone().into_bytes());
+            for bytes in utf_8.into_iter().chain([utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)]) {
                 let (first, second) = bytes.split_at(9);
                 for bytes in [gzip(&bytes), [gzip(first), gzip(second)].concat(), bytes] {
                     assert_eq!(read(&bytes[..]).unwrap(), RECORDS, "{text:?} as {bytes:?}");
@@ -315,9 +317,8 @@ mod tests {
     #[test]
     fn an_input_that_cannot_be_read_to_its_end_names_the_cause() {
         let whole = gzip(b"first\nsecond\n");
-        let table: [(&[u8], &str); 7] = [
-            (b"a\0b\0\n\0c\0d", "line 2: malformed or truncated UTF-16"),
-            (b"a\0b\0\n\0c\0\0\xd8d\0", "line 2: malformed or truncated UTF-16"),
+        let table: [(&[u8], &str); 6] = [
+            (b"a\0b\0\n\0c\0", "UTF-16 without a byte order mark"),
             (b"[{\"a\":1},\n{\"a\"", "malformed JSON: EOF while parsing an object at line 2"),
             (b"[\n{}\n]\nmore", "malformed JSON: trailing characters at line 4"),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),

@@ -2,7 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use encoding_rs::{Decoder, DecoderResult, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
 use super::binary;
@@ -13,9 +14,17 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// compress that file again.
 const MAX_GZIP_LAYERS: usize = 3;
 
-/// Returns a reader for the decompressed and decoded text of an input. Fails if the input has the signature of a binary
-/// format. Input that is not UTF-16 is passed through without UTF-8 validation.
-pub(super) fn decode_text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead + 'a> {
+/// The decompressed and decoded text of an input.
+pub(super) struct Text<'a> {
+    pub(super) reader: BufReader<Box<dyn Read + 'a>>,
+    /// Whether the input is UTF-16, in which case U+FFFD stands in for each malformed part. Other input is passed
+    /// through without validation.
+    pub(super) is_transcoded: bool,
+}
+
+/// Decompresses an input, and decodes it as its byte order mark says. With `check_signature`, fails if the input begins
+/// like a binary format.
+pub(super) fn decode_text<'a>(bytes: impl Read + 'a, check_signature: bool) -> io::Result<Text<'a>> {
     let (mut head, mut bytes) = peek(Box::new(bytes))?;
     for _ in 0..MAX_GZIP_LAYERS {
         if !head.starts_with(&[0x1f, 0x8b]) {
@@ -23,19 +32,16 @@ pub(super) fn decode_text<'a>(bytes: impl Read + 'a) -> io::Result<impl BufRead 
         }
         (head, bytes) = peek(Box::new(MultiGzDecoder::new(bytes)))?;
     }
-    fail_if_some(binary::detect_by_signature(&head))?;
-    let encoding = match head[..] {
-        [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => UTF_16LE,
-        [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80, ..] => UTF_16BE,
-        _ => {
-            if head.starts_with("\u{feff}".as_bytes()) {
-                bytes.read_exact(&mut [0; 3])?;
-            }
-            return Ok(BufReader::with_capacity(BUFFER_BYTES, bytes));
-        }
-    };
-    let decoded = Utf16Reader::Decoding(BufReader::new(bytes), encoding.new_decoder_with_bom_removal());
-    Ok(BufReader::with_capacity(BUFFER_BYTES, Box::new(decoded) as Box<dyn Read>))
+    if check_signature {
+        fail_if_some(binary::detect_by_signature(&head))?;
+    }
+    let encoding = Encoding::for_bom(&head).map(|(encoding, _)| encoding);
+    // The decoder waits for three bytes, which would hold back a short first line that somebody types.
+    if encoding.is_some() {
+        bytes = Box::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(bytes));
+    }
+    let is_transcoded = encoding.is_some_and(|encoding| encoding != UTF_8);
+    Ok(Text { reader: BufReader::with_capacity(BUFFER_BYTES, bytes), is_transcoded })
 }
 
 /// Returns an `InvalidData` error with the message `problem`, if it is `Some`.
@@ -55,43 +61,6 @@ pub(super) fn blank_first_lines(mut text: impl BufRead, mut lines: u32) -> io::R
         previous = byte;
     }
     Ok(Cursor::new(ends).chain(text))
-}
-
-/// A reader that transcodes UTF-16 to UTF-8. It fails on malformed input, because a replacement character would alter
-/// the record. The buffer passed to `read` must be large enough for one character.
-enum Utf16Reader<R> {
-    Decoding(R, Decoder),
-    Malformed,
-    Ended,
-}
-
-impl<R: BufRead> Read for Utf16Reader<R> {
-    /// Transcodes the next UTF-16 input to UTF-8 in `buffer`. If the input is malformed, the text before the damage is
-    /// returned first, and the next call fails.
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let (bytes, decoder) = match self {
-                Self::Decoding(bytes, decoder) => (bytes, decoder),
-                Self::Malformed => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed or truncated UTF-16"));
-                }
-                Self::Ended => return Ok(0),
-            };
-            let more = bytes.fill_buf()?;
-            let is_last = more.is_empty();
-            let (result, read, written) = decoder.decode_to_utf8_without_replacement(more, buffer, is_last);
-            bytes.consume(read);
-            match result {
-                DecoderResult::Malformed(..) => *self = Self::Malformed,
-                DecoderResult::InputEmpty if is_last => *self = Self::Ended,
-                DecoderResult::InputEmpty => {}
-                DecoderResult::OutputFull => return Ok(written),
-            }
-            if written > 0 {
-                return Ok(written);
-            }
-        }
-    }
 }
 
 /// Peeks at the start of the input. Returns the bytes available so far, and a reader for the whole input, including

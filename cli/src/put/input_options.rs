@@ -11,16 +11,16 @@ use clap::{Args, ValueEnum};
 use super::{
     aws,
     entries::{self, InputLocation},
-    input,
+    input::{self, Text},
     layout::Layout,
     record_builder::{Entry, KeyOptions},
     table,
     typing::TypingOptions,
 };
-use crate::{cli_error::CliError, json_record, output};
+use crate::{cli_error::CliError, json_record, output, stream_client::MAX_RECORD_BYTES};
 
-/// The largest record size that any stream allows.
-const MAX_RECORD_BYTES: u64 = 10 << 20;
+const DAMAGED_UTF_16: &str = "its UTF-16 is damaged, or has the replacement character U+FFFD. If that is intended, \
+                              convert the file to UTF-8, for example with iconv";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -115,11 +115,18 @@ impl InputOptions {
     ) -> io::Result<()> {
         if self.whole_file {
             let mut file = Vec::new();
-            let fits = bytes.take(MAX_RECORD_BYTES + 1).read_to_end(&mut file)? as u64 <= MAX_RECORD_BYTES;
+            let fits = bytes.take(MAX_RECORD_BYTES as u64 + 1).read_to_end(&mut file)? <= MAX_RECORD_BYTES;
             let _ = emit(None, if fits { Ok(Entry::File(file)) } else { Err(entries::TOO_LARGE.to_owned()) });
             return Ok(());
         }
-        let text = input::blank_first_lines(input::decode_text(bytes)?, self.skip_lines)?;
+        let Text { reader, is_transcoded } = input::decode_text(bytes, self.format == Format::Auto)?;
+        let text = input::blank_first_lines(reader, self.skip_lines)?;
+        let mut emit = |location, entry: Result<Entry, String>| match entry {
+            Ok(entry) if is_transcoded && entry.has_replacement_character() => {
+                emit(Some(location), Err(DAMAGED_UTF_16.to_owned()))
+            }
+            entry => emit(Some(location), entry),
+        };
         let (layout, mut has_tail_records) = match self.format {
             // Skip detection: a key and its payload may both be JSON objects, and the line could be mistaken for JSON.
             Format::Auto if key.has_delimiter() => (Some(Layout::Lines), Some(false)),
@@ -129,7 +136,7 @@ impl InputOptions {
             Format::Records => (None, Some(true)),
             Format::Aws => {
                 let mut record_count = 0;
-                let mut emit = |location, record: Result<_, _>| emit(Some(location), record.map(Entry::Aws));
+                let mut emit = |location, record: Result<_, _>| emit(location, record.map(Entry::Aws));
                 return entries::split_top_level_values(text, &mut |location, json| match json {
                     Ok(json) => aws::split(&json, location, &mut record_count, &mut emit),
                     Err(problem) => emit(location, Err(problem)),
@@ -138,9 +145,7 @@ impl InputOptions {
             Format::Csv | Format::Tsv => {
                 let has_quotes = self.format == Format::Csv;
                 let separator = self.separator.or((!has_quotes).then_some(b'\t'));
-                return table::split(text, separator, has_quotes, (key.field(), &self.typing), &mut |location, row| {
-                    emit(Some(location), row)
-                });
+                return table::split(text, separator, has_quotes, (key.field(), &self.typing), &mut emit);
             }
         };
         let mut is_first = true;
@@ -157,7 +162,7 @@ impl InputOptions {
                     Entry::Text(text)
                 }
             };
-            emit(Some(location), text.map(entry))
+            emit(location, text.map(entry))
         })
     }
 }

@@ -27,6 +27,11 @@ pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
     if is_json(head) || has_joined_objects(head) {
         return Ok(Layout::Json);
     }
+    if has_fenced_json(head) {
+        let problem = "it has JSON in a Markdown fence: remove all lines but the JSON. If each line is a record, use \
+                       --format lines";
+        return Err(problem.to_owned());
+    }
     let Some(json) = Some(after_comments(head)).filter(|rest| is_json(rest)).or_else(|| after_preamble(head)) else {
         let first = Deserializer::from_slice(after_comments(head)).into_iter::<IgnoredAny>().next();
         let is_object = after_comments(head).starts_with(b"{") && first.is_some_and(|value| value.is_ok());
@@ -70,6 +75,21 @@ fn is_json(head: &[u8]) -> bool {
         }
         None => false,
     }
+}
+
+/// Returns whether a Markdown fence in the first lines has a JSON array or object next to it. The JSON is before the
+/// fence if `--skip-lines` has removed the opening one.
+fn has_fenced_json(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head);
+    let is_fence = |line: &&str| ["```", "~~~"].iter().any(|fence| line.trim_ascii_start().starts_with(fence));
+    let lines: Vec<_> = text.split_inclusive('\n').collect();
+    let is_json = |part: &[&str]| {
+        let part = part.concat();
+        let mut values = Deserializer::from_str(&part).into_iter::<IgnoredAny>();
+        part.trim_ascii_start().starts_with(['[', '{'])
+            && values.find_map(Result::err).is_none_or(|error| error.is_eof())
+    };
+    lines.iter().take(MAX_PREAMBLE_LINES).any(is_fence) && lines.split(is_fence).take(2).any(is_json)
 }
 
 /// Returns whether the text starts with JSON objects that have no line break between them, as Firehose writes them.
@@ -172,7 +192,11 @@ mod tests {
             ("# a\r\n# b\r\n\r\n[{\"a\":1},{\"a\":2}]", Err("add --skip-lines 3")),
             ("/* a\n b */\n{\n\"a\": 1\n}", Err("add --skip-lines 2")),
             ("/* a */ [{}]", Err("remove that")),
-            ("```json\n[\n{}\n]\n```", Err("add --skip-lines 1")),
+            ("```json\n[\n{}\n]\n```", Err("Markdown fence")),
+            ("```\r\n[{},{}]\r\n```\r\n", Err("Markdown fence")),
+            ("Here:\n~~~json\n[1,2]\n~~~\nDone.", Err("Markdown fence")),
+            ("\n[{},{}]\n```\n", Err("Markdown fence")),
+            ("```\n[INFO] up\n```\n", Ok(Layout::Lines)),
             ("HTTP/1.1 200 OK\nvia: a\n\n[\n{\"a\":1}\n]\n", Err("add --skip-lines 3")),
             ("{\"a\":1}{\"a\":2}{\"a", Ok(Layout::Json)),
             ("{\"a\":1}{\"a\":2}\n{\"a\":3}\n", Ok(Layout::Json)),

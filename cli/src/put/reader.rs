@@ -26,7 +26,7 @@ use crate::cli_error::CliError;
 /// larger, so no record waits for capacity there, and no record can overtake another.
 const MAX_READ_AHEAD_BYTES: u32 = 16 << 20;
 
-/// The bytes charged per record in addition to its payload and headers. This exceeds the sink's own overhead per
+/// The bytes charged per record in addition to its key, payload and headers. This exceeds the sink's own overhead per
 /// record.
 const RECORD_OVERHEAD_BYTES: usize = 2 << 10;
 
@@ -102,9 +102,10 @@ impl Reader {
     }
 }
 
-/// Returns the size of the record's payload and headers in bytes, counting 8 bytes of overhead per header.
+/// Returns the size of the record's key, payload and headers in bytes, counting 8 bytes of overhead per header.
 fn record_size(record: &Outgoing) -> usize {
-    record.payload().len() + record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum::<usize>()
+    let headers: usize = record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum();
+    record.partition_key().len() + record.payload().len() + headers
 }
 
 /// Opens a file, or standard input for `-`, and passes it to `read` with its display name. An error that does not come

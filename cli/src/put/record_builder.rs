@@ -1,10 +1,7 @@
 //! Builds a record from each input entry, and chooses its partition key.
 
-use std::collections::BTreeMap;
-
 use clap::Args;
 use kinesis_stream::Outgoing;
-use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::aws::AwsRecord;
@@ -60,6 +57,19 @@ pub(super) enum Entry {
         json: Vec<u8>,
     },
     File(Vec<u8>),
+}
+
+impl Entry {
+    /// Returns whether the entry's text has U+FFFD.
+    pub(super) fn has_replacement_character(&self) -> bool {
+        let text = match self {
+            Self::Text(text) | Self::TailRecord { text, .. } => text,
+            Self::Aws(record) => record.key().unwrap_or_default(),
+            Self::Row { json, .. } => str::from_utf8(json).unwrap_or_default(),
+            Self::File(_) => "",
+        };
+        text.contains(char::REPLACEMENT_CHARACTER)
+    }
 }
 
 impl KeyOptions {
@@ -151,16 +161,17 @@ impl RecordBuilder {
 ///
 /// A dot in `path` descends into a nested object, unless a field name itself contains that dot.
 fn field(json: &str, path: &str) -> Result<String, String> {
-    let fields = serde_json::from_str::<BTreeMap<String, &RawValue>>;
-    let mut object =
-        fields(json).map_err(|error| format!("not a JSON object: {}", json_record::format_error(&error)))?;
-    let mut rest = path;
+    let (mut object, mut rest) = (json, path);
     let value = loop {
-        if let Some(value) = object.get(rest) {
-            break value.get();
+        let (name, inner_path) = rest.split_once('.').unwrap_or((rest, ""));
+        match json_record::find_fields(object, [rest, name]) {
+            Ok([Some(value), _]) => break value.get(),
+            Ok([None, Some(inner)]) => (object, rest) = (inner.get(), inner_path),
+            Err(error) if rest == path => {
+                return Err(format!("not a JSON object: {}", json_record::format_error(&error)));
+            }
+            _ => return Err(format!("it has no field {path:?}")),
         }
-        let inner = rest.split_once('.').and_then(|(name, rest)| Some((fields(object.get(name)?.get()).ok()?, rest)));
-        (object, rest) = inner.ok_or_else(|| format!("it has no field {path:?}"))?;
     };
     match value.as_bytes() {
         [b'"', ..] => {

@@ -5,6 +5,9 @@ use std::io::{self, BufRead, Cursor, Read};
 
 use super::entries::MAX_ENTRY_BYTES;
 
+/// The maximum number of fields in a row. The parser takes several words of memory even for an empty field.
+pub(super) const MAX_FIELDS: usize = 100_000;
+
 /// A reader that passes CSV through at most one row per `read` call, so that each row's line number is known. It fails
 /// on a misplaced quote, and strips blank lines and the spaces around fields.
 pub(super) struct CsvRowReader<R> {
@@ -60,23 +63,37 @@ impl<R: BufRead> CsvRowReader<R> {
     }
 
     /// Reads the next row, including its line feed. Returns an empty vector at the end of the input.
+    ///
+    /// A row with too many fields is cut, so that it has just more than [`MAX_FIELDS`].
     fn next_row(&mut self) -> io::Result<Vec<u8>> {
         let mut row = Vec::new();
+        let mut length = 0;
+        let mut cut_at = None;
         self.scanner.quoted.clear();
         loop {
             if row.is_empty() {
                 self.line = self.scanner.line;
+            } else {
+                length += 1;
             }
             let byte = self.text.fill_buf()?.first().copied();
             self.text.consume(byte.iter().len());
             let is_complete = match byte {
                 None if self.scanner.state == ScanState::Quoted => Err("a quote is not closed"),
-                _ if row.len() as u64 > MAX_ENTRY_BYTES => Err("the row is too large, or a quote is not closed"),
+                _ if length > MAX_ENTRY_BYTES => Err("the row is too large, or a quote is not closed"),
                 _ => self.scanner.scan(byte.unwrap_or(b'\n'), &mut row),
             };
             let malformed =
                 |problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {}: {problem}", self.line));
-            if is_complete.map_err(malformed)? || byte.is_none() {
+            let is_complete = is_complete.map_err(malformed)?;
+            if let Some(end) = cut_at {
+                self.scanner.quoted.truncate(MAX_FIELDS);
+                row.truncate(end);
+                row.extend(is_complete.then_some(b'\n'));
+            } else if self.scanner.quoted.len() == MAX_FIELDS {
+                cut_at = Some(row.len());
+            }
+            if is_complete || byte.is_none() {
                 return Ok(row);
             }
         }

@@ -10,12 +10,12 @@ use csv::{ByteRecord, Reader, ReaderBuilder};
 use serde::{Serializer, ser::SerializeMap};
 
 use super::{
-    entries::{self, InputLocation},
+    entries::{self, InputLocation, TOO_LARGE},
     record_builder::Entry,
-    row_reader::{CsvRowReader, Dialect},
+    row_reader::{CsvRowReader, Dialect, MAX_FIELDS},
     typing::{ColumnKinds, TypingOptions, json_literal},
 };
-use crate::output;
+use crate::{output, stream_client::MAX_RECORD_BYTES};
 
 /// The candidates for separator detection. In a tie the later candidate wins, so `;` and tab beat the comma, which is
 /// the most likely to be part of the text.
@@ -91,8 +91,8 @@ fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<
             csv::ErrorKind::Io(error) => error,
             other => io::Error::other(format!("{other:?}")),
         })?;
-        // DOS ends a file with Ctrl-Z.
-        if !has_row || !matches!(row.as_slice(), b"" | b"\x1a") {
+        // DOS ends a file with Ctrl-Z. A row that was cut may have had values.
+        if !has_row || row.len() > MAX_FIELDS || !matches!(row.as_slice(), b"" | b"\x1a") {
             return Ok(has_row);
         }
     }
@@ -241,7 +241,14 @@ impl Columns {
     }
 }
 
+/// Returns the fields as text. Fails if the row exceeds a limit, or is not UTF-8.
 fn decode_fields(row: &ByteRecord) -> Result<Vec<&str>, String> {
+    if row.len() > MAX_FIELDS {
+        return Err(format!("it has more than {MAX_FIELDS} fields: check --separator, or remove the empty columns"));
+    }
+    if row.as_slice().len() > MAX_RECORD_BYTES {
+        return Err(TOO_LARGE.to_owned());
+    }
     let problem = |index: usize| format!("field {} is not UTF-8: convert the file, for example with iconv", index + 1);
     row.iter().enumerate().map(|(index, field)| str::from_utf8(field).map_err(|_| problem(index))).collect()
 }

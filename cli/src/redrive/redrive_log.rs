@@ -1,24 +1,29 @@
-//! The redrive log: a file that lists which records have been published again.
+//! The redrive log: a file that lists which records have been published again, and which letters dismissed.
 //!
 //! The first line names the format. Every other line has a status and a record's id, and the last status of an id
 //! applies. Checkpoints cannot replace this log, because they would advance past dead letters that one run's filter
 //! skips and a later run's filter selects.
+//!
+//! Format 2 adds the status `dismissed`. A file changes to it with its first such line, so that earlier releases can
+//! use the file until then.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     env,
     fs::{self, File, TryLockError},
-    io::{self, BufRead, BufReader, Write},
+    io::{self, BufRead, BufReader, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail};
-use kinesis_stream::Record;
+use kinesis_stream::{DeadLetter, Record};
 use md5::{Digest, Md5};
 
 use crate::cli_error::CliError;
 
 const FORMAT_HEADER: &str = "kinesis-stream-redrive/1";
+/// It has the length of [`FORMAT_HEADER`], which it overwrites.
+const FORMAT_2_HEADER: &str = "kinesis-stream-redrive/2";
 
 /// Identifies a record and its target stream. The way it is computed is part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -51,6 +56,14 @@ impl RedriveId {
         }
         Self(u128::from_be_bytes(digest.finalize().into()))
     }
+
+    /// Computes the id under which a letter is dismissed. It includes the consumer, because another consumer that has
+    /// given up the same record may still need it.
+    pub(super) fn of_dismissal(letter: &DeadLetter, created: Option<i64>) -> Self {
+        let Self(record) = Self::new(letter.record(), letter.record().stream(), created);
+        let digest = Md5::new().chain_update(record.to_be_bytes()).chain_update(letter.consumer());
+        Self(u128::from_be_bytes(digest.finalize().into()))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +73,7 @@ pub(super) enum RedriveStatus {
     Published,
     /// The record is known not to have been published.
     NotPublished,
+    Dismissed,
 }
 
 impl RedriveStatus {
@@ -69,6 +83,7 @@ impl RedriveStatus {
             Self::Sending => "sending",
             Self::Published => "published",
             Self::NotPublished => "refused",
+            Self::Dismissed => "dismissed",
         }
     }
 }
@@ -81,8 +96,9 @@ pub(super) struct RedriveLog {
     file: Option<File>,
     /// The statuses that were loaded from the file.
     earlier_runs: HashMap<RedriveId, RedriveStatus>,
-    /// The statuses that this run has set.
-    this_run: HashMap<RedriveId, RedriveStatus>,
+    /// The ids that this run has claimed.
+    this_run: HashSet<RedriveId>,
+    has_dismissed: bool,
 }
 
 /// Returns the default log path for a dead letter stream, under `$XDG_STATE_HOME` or `~/.local/state`.
@@ -107,7 +123,13 @@ impl RedriveLog {
                     .0
             }
         };
-        Ok(Self { path: path.to_owned(), file: None, earlier_runs: statuses, this_run: HashMap::new() })
+        Ok(Self {
+            path: path.to_owned(),
+            file: None,
+            earlier_runs: statuses,
+            this_run: HashSet::new(),
+            has_dismissed: false,
+        })
     }
 
     /// Opens or creates the redrive log, which lists the records that were published again, and locks it so that only
@@ -115,26 +137,43 @@ impl RedriveLog {
     pub(super) fn open(path: &Path) -> Result<Self> {
         let open = || -> Result<Self> {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            let mut file = File::options().read(true).append(true).create(true).open(path)?;
+            let mut file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
             match file.try_lock() {
                 Err(TryLockError::WouldBlock) => bail!(CliError::Refused("another redrive has it open".to_owned())),
                 locked => locked?,
             }
             let (statuses, length) = parse(BufReader::new(&file))?;
             if length < file.metadata()?.len() {
-                File::options().write(true).open(path)?.set_len(length)?;
+                file.set_len(length)?;
             }
+            file.seek(SeekFrom::End(0))?;
             if length == 0 {
                 file.write_all(format!("{FORMAT_HEADER}\n").as_bytes())?;
             }
-            Ok(Self { path: path.to_owned(), file: Some(file), earlier_runs: statuses, this_run: HashMap::new() })
+            Ok(Self {
+                path: path.to_owned(),
+                file: Some(file),
+                earlier_runs: statuses,
+                this_run: HashSet::new(),
+                has_dismissed: false,
+            })
         };
         open().with_context(|| error_context(path))
     }
 
-    /// Returns whether no earlier run has published the record, and this run has not attempted it yet.
+    /// Returns whether no earlier run has published the record.
     pub(super) fn needs_publish(&self, id: RedriveId) -> bool {
-        self.earlier_runs.get(&id) != Some(&RedriveStatus::Published) && !self.this_run.contains_key(&id)
+        self.earlier_runs.get(&id) != Some(&RedriveStatus::Published)
+    }
+
+    /// Returns whether an earlier run has dismissed the letter.
+    pub(super) fn was_dismissed(&self, id: RedriveId) -> bool {
+        self.earlier_runs.get(&id) == Some(&RedriveStatus::Dismissed)
+    }
+
+    /// Returns whether this run meets `id` for the first time.
+    pub(super) fn claim(&mut self, id: RedriveId) -> bool {
+        self.this_run.insert(id)
     }
 
     /// Returns whether an earlier run ended without a publish result for the record, so that it may already be in the
@@ -143,12 +182,19 @@ impl RedriveLog {
         self.earlier_runs.get(&id) == Some(&RedriveStatus::Sending)
     }
 
-    /// Sets a record's status for this run and, unless this is a dry run, appends it to the file.
+    /// Appends a status to the file, unless this is a dry run.
     pub(super) fn append(&mut self, id: RedriveId, status: RedriveStatus) -> Result<()> {
-        self.this_run.insert(id, status);
         let Some(file) = &mut self.file else { return Ok(()) };
-        file.write_all(format!("{} {:032x}\n", status.as_str(), id.0).as_bytes())
-            .with_context(|| error_context(&self.path))
+        let mut append = || {
+            if status == RedriveStatus::Dismissed && !self.has_dismissed {
+                file.rewind()?;
+                let marked = file.write_all(FORMAT_2_HEADER.as_bytes());
+                file.seek(SeekFrom::End(0)).and(marked)?;
+                self.has_dismissed = true;
+            }
+            file.write_all(format!("{} {:032x}\n", status.as_str(), id.0).as_bytes())
+        };
+        append().with_context(|| error_context(&self.path))
     }
 
     /// Syncs the log to disk and closes it.
@@ -173,8 +219,10 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
             !text.ends_with('\n') && line.len() < 64 && (number > 1 || FORMAT_HEADER.starts_with(&*text));
         match text.trim_end() {
             _ if is_truncated => break,
-            FORMAT_HEADER if number == 1 => {}
-            _ if number == 1 => bail!("its format is not {FORMAT_HEADER}: another program or a newer version wrote it"),
+            FORMAT_HEADER | FORMAT_2_HEADER if number == 1 => {}
+            _ if number == 1 => {
+                bail!("its format is not {FORMAT_HEADER} or /2: another program or a newer version wrote it")
+            }
             text => {
                 statuses.extend([parse_line(text).with_context(|| format!("line {number} is damaged: remove it"))?]);
             }
@@ -188,9 +236,10 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
 /// damaged.
 fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
     let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
-    let status = [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::NotPublished]
-        .into_iter()
-        .find(|status| status.as_str() == word)?;
+    let status =
+        [RedriveStatus::Sending, RedriveStatus::Published, RedriveStatus::NotPublished, RedriveStatus::Dismissed]
+            .into_iter()
+            .find(|status| status.as_str() == word)?;
     Some((RedriveId(u128::from_str_radix(id, 16).ok()?), status))
 }
 
@@ -198,21 +247,48 @@ fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
 mod tests {
     use super::*;
 
+    fn letter(number: &str, consumer: &str) -> DeadLetter {
+        let letter = serde_json::json!({
+            "format": "kinesis-dead-letter/1", "stream": "orders", "shard": "shardId-000000000000",
+            "sequence_number": number, "partition_key": "k", "consumer": consumer, "attempts": 1, "rejected": false,
+            "reason": "r", "payload": "text",
+        });
+        DeadLetter::parse("k", letter.to_string()).unwrap()
+    }
+
     /// Never write that file again: add one for a new format.
     #[test]
     fn a_file_of_the_first_format_keeps_its_meaning() {
         let journal =
             RedriveLog::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/redrive-1.log")).unwrap();
         for (number, is_due, was_in_flight) in [("1", false, false), ("2", true, true), ("3", true, false)] {
-            let letter = serde_json::json!({
-                "format": "kinesis-dead-letter/1", "stream": "orders", "shard": "shardId-000000000000",
-                "sequence_number": number, "partition_key": "k", "consumer": "c", "attempts": 1, "rejected": false,
-                "reason": "r", "payload": "text",
-            });
-            let letter = kinesis_stream::DeadLetter::parse("k", letter.to_string()).unwrap();
+            let letter = letter(number, "c");
             let id = RedriveId::new(letter.record(), "orders", Some(1_767_225_600_000));
             assert_eq!((journal.needs_publish(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{number}");
         }
+    }
+
+    /// It is the file of the first format, after `billing` has had the letter of record 3 dismissed.
+    #[test]
+    fn a_file_of_the_second_format_keeps_its_meaning() {
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
+        let created = Some(1_767_225_600_000);
+        let journal = RedriveLog::read(&data.join("redrive-2.log")).unwrap();
+        let table = [("1", "billing", false, false), ("3", "billing", true, true), ("3", "audit", true, false)];
+        for (number, consumer, is_due, was_dismissed) in table {
+            let letter = letter(number, consumer);
+            assert_eq!(journal.needs_publish(RedriveId::new(letter.record(), "orders", created)), is_due);
+            assert_eq!(journal.was_dismissed(RedriveId::of_dismissal(&letter, created)), was_dismissed);
+        }
+
+        let path = env::temp_dir().join(kinesis_stream_testing::unique("redrive"));
+        fs::copy(data.join("redrive-1.log"), &path).unwrap();
+        let mut journal = RedriveLog::open(&path).unwrap();
+        journal.append(RedriveId::of_dismissal(&letter("3", "billing"), created), RedriveStatus::Dismissed).unwrap();
+        journal.close().unwrap();
+        let written = fs::read_to_string(&path).unwrap();
+        fs::remove_file(path).unwrap();
+        assert!(written.lines().eq(fs::read_to_string(data.join("redrive-2.log")).unwrap().lines()), "{written}");
     }
 
     /// The key of each letter is its last mark.
@@ -256,7 +332,7 @@ mod tests {
     fn a_file_that_is_not_understood_is_refused() {
         let damaged = format!("{FORMAT_HEADER}\npublished 12\n");
         for (text, cause) in
-            [("notes", "its format"), ("kinesis-stream-redrive/2\n", "its format"), (&damaged, "line 2")]
+            [("notes", "its format"), ("kinesis-stream-redrive/3\n", "its format"), (&damaged, "line 2")]
         {
             assert!(parse(text.as_bytes()).unwrap_err().to_string().starts_with(cause), "{text}");
         }

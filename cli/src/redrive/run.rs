@@ -1,25 +1,30 @@
-//! Handles each dead letter of a redrive: filters, deduplicates, publishes and counts it.
+//! Handles each dead letter of a redrive: filters and deduplicates it, publishes or dismisses it, and counts it.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::UNIX_EPOCH,
-};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Error, Result};
+use jiff::Timestamp;
 use kinesis_stream::{DeadLetter, Delivery, KinesisError, Outgoing};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::{
     RedriveOptions,
     fetch::{FetchOutcome, Fetcher},
     publisher::RedrivePublisher,
     redrive_log::{RedriveId, RedriveLog, RedriveStatus},
-    stats::RedriveStats,
+    stats::{LetterState, RedriveStats},
+    transform,
 };
 use crate::{cli_error, log, stream_client::StreamInfo};
 
 /// A string that occurs in dead letters of every format.
 const DEAD_LETTER_MARKER: &str = "kinesis-dead-letter";
+
+/// How many commands of `--transform` run at once.
+const MAX_CONCURRENT_COMMANDS: usize = 8;
+
+/// For how many letters a dry run shows the effect of `--transform`.
+const MAX_PREVIEWS: u32 = 5;
 
 /// The state of one `redrive` invocation, shared by the dead letters that are handled concurrently.
 pub(super) struct RedriveRun<'a> {
@@ -32,6 +37,8 @@ pub(super) struct RedriveRun<'a> {
     /// `None` in a dry run.
     publisher: Option<RedrivePublisher>,
     fetcher: Fetcher<'a>,
+    commands: Semaphore,
+    json: bool,
     state: Mutex<RunState>,
     is_stopped: watch::Sender<bool>,
 }
@@ -41,6 +48,7 @@ struct RunState {
     stats: RedriveStats,
     /// How many more records to take before `--limit` is reached.
     remaining: u64,
+    previews: u32,
     failure: Option<Error>,
 }
 
@@ -51,17 +59,25 @@ impl<'a> RedriveRun<'a> {
         options: &'a RedriveOptions,
         stream: StreamInfo,
         log: RedriveLog,
-        publisher: Option<RedrivePublisher>,
-        fetcher: Fetcher<'a>,
+        (publisher, fetcher): (Option<RedrivePublisher>, Fetcher<'a>),
+        json: bool,
     ) -> Self {
         let remaining = options.limit.unwrap_or(u64::MAX);
-        let state = Mutex::new(RunState { log, stats: RedriveStats::new(options.rejects), remaining, failure: None });
+        let state = Mutex::new(RunState {
+            log,
+            stats: RedriveStats::new(options.rejects),
+            remaining,
+            previews: 0,
+            failure: None,
+        });
         let run = Self {
             options,
             stream_created: stream.created,
             started_at: stream.clock.now_upper_bound(),
             publisher,
             fetcher,
+            commands: Semaphore::new(MAX_CONCURRENT_COMMANDS),
+            json,
             state,
             is_stopped: watch::Sender::new(false),
         };
@@ -97,16 +113,14 @@ impl<'a> RedriveRun<'a> {
     /// Handles one record of the dead letter stream: redrives it if it is a dead letter that matches the filters, and
     /// otherwise only counts it. Ignores it if the run has stopped or the record arrived after the run started.
     pub(super) async fn handle(&self, delivery: &Delivery) {
-        let arrived_at = delivery.arrived_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        if *self.is_stopped.borrow()
-            || arrived_at.is_some_and(|time| time.as_millis() > self.started_at.unsigned_abs().into())
-        {
+        let arrived_at = delivery.arrived_at().and_then(|time| Some(Timestamp::try_from(time).ok()?.as_millisecond()));
+        if *self.is_stopped.borrow() || arrived_at > Some(self.started_at) {
             return;
         }
         let location = format!("{}:{}", delivery.shard(), delivery.sequence_number());
         match DeadLetter::try_from(delivery).inspect(|letter| self.state().stats.add_consumer(letter)) {
             Ok(letter) if self.options.filter.matches(&letter) => {
-                if let Err(failure) = self.redrive(&letter, &location).await {
+                if let Err(failure) = self.redrive(&letter, &location, arrived_at).await {
                     self.fail(failure.context(format!("stopped at the dead letter {location}")));
                 }
             }
@@ -118,17 +132,52 @@ impl<'a> RedriveRun<'a> {
         }
     }
 
-    /// Publishes the original record of `letter`, unless this is a dry run or the record was already handled, and logs
-    /// the result. `location` identifies the dead letter in messages.
-    ///
-    /// A record that is invalid or refused counts as a reject. Any other failure is returned, and stops the run.
-    async fn redrive(&self, letter: &DeadLetter, location: &str) -> Result<()> {
+    /// Counts a selected letter and, if it is pending, does with it what the options say. `location` identifies the
+    /// letter in messages, and `arrived_at` is when it was written, in Unix milliseconds.
+    async fn redrive(&self, letter: &DeadLetter, location: &str, arrived_at: Option<i64>) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
-        let (true, Some(publisher)) = (self.start_if_pending(letter, id)?, &self.publisher) else { return Ok(()) };
-        let record =
-            if letter.has_payload() { Some(letter.original()) } else { self.fetch(letter, id, location).await? };
-        let Some(record) = record else { return Ok(()) };
+        let dismissal = RedriveId::of_dismissal(letter, self.stream_created);
+        if self.claim(letter, (id, dismissal), arrived_at) != LetterState::Pending {
+            return Ok(());
+        }
+        match &self.publisher {
+            None => self.preview(letter, location).await,
+            Some(_) if self.options.dismiss => {
+                let state = &mut *self.state();
+                state.log.append(dismissal, RedriveStatus::Dismissed)?;
+                state.stats.counts_mut(letter).record_dismissed();
+                Ok(())
+            }
+            Some(publisher) => self.publish(publisher, letter, location, (target, id)).await,
+        }
+    }
+
+    /// Shows the payload before and after `--transform`, for the first few letters of a dry run.
+    async fn preview(&self, letter: &DeadLetter, location: &str) -> Result<()> {
+        if self.options.transform.is_none() || self.state().previews == MAX_PREVIEWS {
+            return Ok(());
+        }
+        self.state().previews += 1;
+        let Some(before) = self.original(letter, location).await? else { return Ok(()) };
+        let Some(after) = self.transformed(before.clone(), location).await? else { return Ok(()) };
+        Ok(transform::print_preview(location, before.payload(), after.payload(), self.json)?)
+    }
+
+    /// Publishes the record of `letter` to `target`, and logs the result under `id`.
+    ///
+    /// A record that is invalid or refused counts as a reject. Any other failure is returned, and stops the run.
+    async fn publish(
+        &self,
+        publisher: &RedrivePublisher,
+        letter: &DeadLetter,
+        location: &str,
+        (target, id): (&str, RedriveId),
+    ) -> Result<()> {
+        let Some(record) = self.original(letter, location).await? else { return Ok(()) };
+        let Some(record) = self.transformed(record, location).await? else { return Ok(()) };
+        // Log before the call, so that the next run can warn about duplicates after a crash.
+        self.state().log.append(id, RedriveStatus::Sending)?;
         let sent = publisher.publish(target, record).await;
         let state = &mut *self.state();
         match sent {
@@ -148,20 +197,31 @@ impl<'a> RedriveRun<'a> {
         }
     }
 
-    /// Fetches the original record of a dead letter that has no payload. Returns `None` and counts a reject if the
-    /// record is unavailable.
-    ///
-    /// If the fetch fails or finds no record, logs the status `RedriveStatus::NotPublished`, so that the next run knows
-    /// that nothing was sent.
-    async fn fetch(&self, letter: &DeadLetter, id: RedriveId, location: &str) -> Result<Option<Outgoing>> {
-        let original = letter.record();
-        let fetched = self.fetcher.fetch(original).await;
-        let state = &mut *self.state();
-        if !matches!(fetched, Ok(FetchOutcome::Record(_))) {
-            state.log.append(id, RedriveStatus::NotPublished)?;
+    /// Passes the record through `--transform`, if that is given. Returns `None` and counts a reject if the command
+    /// fails. Also returns `None` once the run has failed, since the Ctrl-C that stops it reaches the commands too.
+    async fn transformed(&self, record: Outgoing, location: &str) -> Result<Option<Outgoing>> {
+        let Some(command) = &self.options.transform else { return Ok(Some(record)) };
+        let _permit = self.commands.acquire().await?;
+        if self.state().failure.is_some() {
+            return Ok(None);
         }
+        let changed = transform::apply(command, &record).await;
+        let state = &mut *self.state();
+        if state.failure.is_some() {
+            return Ok(None);
+        }
+        Ok(changed.map_err(|problem| state.stats.rejects.add(&format!("{location}: {problem}"))).ok())
+    }
+
+    /// Returns the original record of a dead letter, which is fetched if the letter has no payload. Returns `None` and
+    /// counts a reject if the record is unavailable.
+    async fn original(&self, letter: &DeadLetter, location: &str) -> Result<Option<Outgoing>> {
+        if letter.has_payload() {
+            return Ok(Some(letter.original()));
+        }
+        let original = letter.record();
         let (stream, shard, number) = (original.stream(), original.shard(), original.extended_sequence_number());
-        let cause = match fetched? {
+        let cause = match self.fetcher.fetch(original).await? {
             FetchOutcome::Record(record) => return Ok(Some(record)),
             FetchOutcome::Expired => format!("has expired from {stream}"),
             FetchOutcome::NoStream => {
@@ -172,27 +232,41 @@ impl<'a> RedriveRun<'a> {
             }
         };
         let problem = format!("{location}: the letter has no payload, and its record {shard}:{number} {cause}");
-        state.stats.rejects.add(&problem);
+        self.state().stats.rejects.add(&problem);
         Ok(None)
     }
 
-    /// Counts the dead letter, and returns whether its record still needs to be published. If so, logs the record as
-    /// `Sending` and counts it towards `--limit`. The log entry comes before the publish call, so that a second letter
-    /// for the same record is skipped, and the next run can warn about duplicates after a crash.
-    fn start_if_pending(&self, letter: &DeadLetter, id: RedriveId) -> Result<bool> {
+    /// Counts the dead letter, and returns its state. A pending letter counts towards `--limit`, and a second letter
+    /// for the same record is then no longer pending.
+    fn claim(
+        &self,
+        letter: &DeadLetter,
+        (id, dismissal): (RedriveId, RedriveId),
+        arrived_at: Option<i64>,
+    ) -> LetterState {
         let state = &mut *self.state();
-        let (is_new, was_in_flight) = (state.log.needs_publish(id), state.log.was_in_flight(id));
-        state.stats.counts_mut(letter).record_letter(is_new);
-        if is_new {
-            state.log.append(id, RedriveStatus::Sending)?;
-            state.stats.without_payload += u64::from(!letter.has_payload() && self.publisher.is_none());
-            state.stats.in_doubt += u64::from(was_in_flight);
+        let found = if !state.log.needs_publish(id) {
+            LetterState::DoneBefore
+        } else if state.log.was_dismissed(dismissal) {
+            LetterState::Dismissed
+        } else if state.log.claim(if self.options.dismiss { dismissal } else { id }) {
+            LetterState::Pending
+        } else {
+            LetterState::DoneBefore
+        };
+        state.stats.counts_mut(letter).record_letter(found);
+        if found == LetterState::Pending {
+            state.stats.oldest_pending = state.stats.oldest_pending.into_iter().chain(arrived_at).min();
+            if !self.options.dismiss {
+                state.stats.without_payload += u64::from(!letter.has_payload() && self.publisher.is_none());
+                state.stats.in_doubt += u64::from(state.log.was_in_flight(id));
+            }
             state.remaining -= 1;
             if state.remaining == 0 {
                 self.stop();
             }
         }
-        Ok(is_new)
+        found
     }
 
     fn state(&self) -> MutexGuard<'_, RunState> {

@@ -4,6 +4,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     io,
+    iter::Sum,
     path::PathBuf,
 };
 
@@ -13,6 +14,7 @@ use serde_json::json;
 
 use crate::{
     cli_error::CliError,
+    lag_search::elapsed_between,
     output::{
         self,
         Heading::{Number, Text},
@@ -40,30 +42,62 @@ pub(super) struct RedriveStats {
     pub(super) in_doubt: u64,
     /// Pending dead letters that have no payload. Counted only in a dry run.
     pub(super) without_payload: u64,
+    /// When the oldest dead letter that was pending at the start was written, in Unix milliseconds.
+    pub(super) oldest_pending: Option<i64>,
     /// Dead letters that cannot be parsed, and records that cannot be published.
     pub(super) rejects: Rejects,
 }
 
-/// The counts for one source stream and reason. `letters` is the sum of the other three fields.
+/// The state in which a run finds a selected dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LetterState {
+    DoneBefore,
+    Dismissed,
+    Pending,
+}
+
+/// The counts for one source stream and reason. `letters` is the sum of the other fields.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct LetterCounts {
     letters: u64,
     /// Dead letters whose record an earlier run published, or this run already handled for another dead letter.
     done_before: u64,
     published: u64,
+    /// Dead letters that this or an earlier run has dismissed.
+    dismissed: u64,
     pending: u64,
 }
 
 impl LetterCounts {
-    /// Counts a selected dead letter: as pending if `is_new` is set, and otherwise as done before.
-    pub(super) fn record_letter(&mut self, is_new: bool) {
+    pub(super) fn record_letter(&mut self, state: LetterState) {
         self.letters += 1;
-        *(if is_new { &mut self.pending } else { &mut self.done_before }) += 1;
+        match state {
+            LetterState::DoneBefore => self.done_before += 1,
+            LetterState::Dismissed => self.dismissed += 1,
+            LetterState::Pending => self.pending += 1,
+        }
     }
 
     pub(super) fn record_published(&mut self) {
         self.pending -= 1;
         self.published += 1;
+    }
+
+    pub(super) fn record_dismissed(&mut self) {
+        self.pending -= 1;
+        self.dismissed += 1;
+    }
+}
+
+impl<'a> Sum<&'a Self> for LetterCounts {
+    fn sum<I: Iterator<Item = &'a Self>>(counts: I) -> Self {
+        counts.fold(Self::default(), |sum, it| Self {
+            letters: sum.letters + it.letters,
+            done_before: sum.done_before + it.done_before,
+            published: sum.published + it.published,
+            dismissed: sum.dismissed + it.dismissed,
+            pending: sum.pending + it.pending,
+        })
     }
 }
 
@@ -77,10 +111,7 @@ fn merge_similar_reasons(
         kinds.entry((stream.clone(), mask_ids(reason))).or_default().push((reason, counts));
     }
     let sum = |((stream, kind), reasons): ((String, String), Vec<(&String, &LetterCounts)>)| {
-        let total = |count: fn(&LetterCounts) -> u64| reasons.iter().map(|(_, counts)| count(counts)).sum();
-        let [letters, done_before] = [total(|it| it.letters), total(|it| it.done_before)];
-        let counts =
-            LetterCounts { letters, done_before, published: total(|it| it.published), pending: total(|it| it.pending) };
+        let counts = reasons.iter().map(|(_, counts)| *counts).sum();
         ((stream, if let [(only, _)] = reasons[..] { only.clone() } else { kind }), counts)
     };
     kinds.into_iter().map(sum).collect()
@@ -94,6 +125,24 @@ fn mask_ids(reason: &str) -> String {
     unquoted.split(' ').map(|word| if is_id(word) { "*" } else { word }).collect::<Vec<_>>().join(" ")
 }
 
+/// Returns the last line of the summary.
+fn conclusion(total: LetterCounts, log_path: Option<&PathBuf>, is_dismissal: bool) -> String {
+    let (records, letters) =
+        (|count| output::pluralize(count, "record"), |count| output::pluralize(count, "dead letter"));
+    match (log_path.map(|path| path.display()), is_dismissal, total.pending) {
+        (Some(path), false, _) => format!("Published {}, as noted in {path}.", records(total.published)),
+        (Some(path), true, _) => format!("{path} notes {} of these as dismissed.", total.dismissed),
+        (None, false, 0) => "There is nothing to publish.".to_owned(),
+        (None, true, 0) => "There is nothing to dismiss.".to_owned(),
+        (None, false, pending) => {
+            format!("Nothing was published. To publish {}, repeat the command with --apply.", records(pending))
+        }
+        (None, true, pending) => {
+            format!("Nothing was dismissed. To dismiss {}, repeat the command with --apply.", letters(pending))
+        }
+    }
+}
+
 impl RedriveStats {
     /// Creates the empty statistics of a redrive. `rejects` carries the `--show-errors` limit.
     pub(super) fn new(rejects: Rejects) -> Self {
@@ -104,6 +153,7 @@ impl RedriveStats {
             other_records: 0,
             in_doubt: 0,
             without_payload: 0,
+            oldest_pending: None,
             rejects,
         }
     }
@@ -135,9 +185,26 @@ impl RedriveStats {
         output::print_stderr(&format!("note: no letter is from {wanted}. {subject} letters: {names}"));
     }
 
-    /// Fails if this run was publishing (`applied`) and any dead letter could not be parsed or published.
-    pub(super) fn check_no_rejects(&self, applied: bool) -> Result<(), CliError> {
-        if !applied || self.rejects.count == 0 {
+    /// Fails if any selected dead letter is pending, and says when the oldest expires. Times are in milliseconds.
+    pub(super) fn check_none_pending(&self, retention: Option<i64>, now: i64) -> Result<(), CliError> {
+        let mut problem = match self.selected.values().sum::<LetterCounts>().pending {
+            0 => return Ok(()),
+            1 => "1 dead letter is pending".to_owned(),
+            pending => format!("{pending} dead letters are pending"),
+        };
+        if let Some(expiry) = self.oldest_pending.zip(retention).map(|(written, kept)| written.saturating_add(kept)) {
+            let left = output::format_duration(elapsed_between(now, expiry));
+            problem = format!("{problem}; the oldest expires at {}, in {left}", output::format_time(expiry));
+        }
+        if self.without_payload > 0 {
+            problem.push_str(". The record of a letter without its payload can expire earlier");
+        }
+        Err(CliError::CheckFailed(problem))
+    }
+
+    /// Fails if any dead letter could not be parsed or published.
+    pub(super) fn check_no_rejects(&self) -> Result<(), CliError> {
+        if self.rejects.count == 0 {
             return Ok(());
         }
         let letters = output::pluralize(self.rejects.count, "dead letter");
@@ -145,8 +212,8 @@ impl RedriveStats {
     }
 
     /// Prints the counts by source stream and reason. `log_path` is the path of the redrive log, or `None` in a dry
-    /// run.
-    pub(super) fn print(&self, log_path: Option<&PathBuf>, json: bool) -> io::Result<()> {
+    /// run. `is_dismissal` says whether the run dismisses letters instead of publishing their records.
+    pub(super) fn print(&self, log_path: Option<&PathBuf>, is_dismissal: bool, json: bool) -> io::Result<()> {
         self.print_warnings();
         let merged = (!json && self.selected.len() > MAX_SHOWN_REASONS).then(|| merge_similar_reasons(&self.selected));
         let mut rows: Vec<_> = merged.as_ref().unwrap_or(&self.selected).iter().collect();
@@ -159,12 +226,16 @@ impl RedriveStats {
                 output::print_json(&object)
             });
         }
-        let numbers = [Number("LETTERS"), Number("DONE BEFORE"), Number("PUBLISHED"), Number("PENDING")];
-        let mut table = output::table(&[&numbers[..], &[Text("STREAM"), Text("REASON")]].concat());
+        let total: LetterCounts = self.selected.values().sum();
+        let mut headings = vec![Number("LETTERS"), Number("DONE BEFORE"), Number("PUBLISHED")];
+        headings.extend((total.dismissed > 0).then_some(Number("DISMISSED")));
+        headings.extend([Number("PENDING"), Text("STREAM"), Text("REASON")]);
+        let mut table = output::table(&headings);
         for ((stream, reason), it) in rows.iter().take(MAX_SHOWN_REASONS) {
-            let numbers = [it.letters, it.done_before, it.published, it.pending]
-                .map(|it| output::number_cell(Some(it.to_string())));
-            table.add_row(numbers.into_iter().chain([output::text_cell(stream), output::text_cell(reason)]));
+            let dismissed = (total.dismissed > 0).then_some(it.dismissed);
+            let numbers = [it.letters, it.done_before, it.published].into_iter().chain(dismissed).chain([it.pending]);
+            let numbers = numbers.map(|it| output::number_cell(Some(it.to_string())));
+            table.add_row(numbers.chain([output::text_cell(stream), output::text_cell(reason)]));
         }
         output::print_table(table)?;
         if rows.len() > MAX_SHOWN_REASONS {
@@ -180,21 +251,7 @@ impl RedriveStats {
                 output::pluralize(self.not_selected, "dead letter")
             ))?;
         }
-        let sum = |count: fn(&LetterCounts) -> u64| self.selected.values().map(count).sum::<u64>();
-        output::print_line(&match (log_path, sum(|it| it.pending)) {
-            (Some(path), _) => {
-                format!(
-                    "Published {}, as noted in {}.",
-                    output::pluralize(sum(|it| it.published), "record"),
-                    path.display()
-                )
-            }
-            (None, 0) => "There is nothing to publish.".to_owned(),
-            (None, pending) => {
-                let records = output::pluralize(pending, "record");
-                format!("Nothing was published. To publish {records}, repeat the command with --apply.")
-            }
-        })
+        output::print_line(&conclusion(total, log_path, is_dismissal))
     }
 
     /// Prints the notes of a redrive on stderr: rejects that were not listed, records that are not dead letters,

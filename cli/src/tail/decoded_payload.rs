@@ -4,6 +4,7 @@ use kinesis_stream::{
     Bytes,
     payload::{self, GlueRecord, LogEvent},
 };
+use serde_json::Value;
 
 use crate::hints;
 
@@ -55,10 +56,10 @@ impl DecodedPayload {
     }
 
     /// Returns `self` if the payload contains `text`, and `None` otherwise. For CloudWatch Logs, keeps only the events
-    /// whose message, log group or log stream contains `text`.
+    /// that contain `text`.
     pub(super) fn filter_by_text(mut self, stored: &[u8], text: &str) -> Option<Self> {
         let is_found = if let Self::Events(events) = &mut self {
-            events.retain(|it| [&*it.message, &it.log_group, &it.log_stream].iter().any(|part| part.contains(text)));
+            events.retain(|event| event_contains(event, text));
             !events.is_empty()
         } else {
             let contains = |bytes: &[u8]| bytes.windows(text.len()).any(|part| part == text.as_bytes());
@@ -71,4 +72,14 @@ impl DecodedPayload {
         };
         is_found.then_some(self)
     }
+}
+
+/// Searches all texts of an event except its id, whose 56 digits would match most short numbers.
+fn event_contains(event: &LogEvent, text: &str) -> bool {
+    let field_contains = |value: &Value| match value {
+        Value::String(value) => value.contains(text),
+        other => other.to_string().contains(text),
+    };
+    [&*event.message, &event.owner, &event.log_group, &event.log_stream].iter().any(|part| part.contains(text))
+        || event.extracted_fields.iter().any(|(_, value)| field_contains(value))
 }

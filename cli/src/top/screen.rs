@@ -296,11 +296,12 @@ mod tests {
             lease("shardId-2", Some("worker-b"), Checkpoint::Since(1)).with_weight(Some(340_000)),
         ]);
         let progress =
-            |seconds| ShardLag { lag: Duration::from_secs(seconds), is_upper_bound: false, arrived_at: Some(0) };
+            |seconds| ShardLag { lag: Duration::from_secs(seconds), arrived_at: Some(0), ..ShardLag::default() };
         let progress = [("shardId-1".into(), Ok(progress(0))), ("shardId-2".into(), Ok(progress(600)))].into();
         let shards = listing("shardId-0! shardId-1<shardId-0 shardId-2<shardId-0");
         let (now, holders) = (Instant::now(), LivenessTracker::default());
         let moment = ConsumerSnapshot {
+            retention: crate::expiry::Retention::default(),
             shards: &shards,
             leases: &leases,
             tracker: &holders,

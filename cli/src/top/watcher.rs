@@ -40,6 +40,7 @@ pub(super) struct Watcher {
     stream: StreamClient,
     consumer: Consumer,
     description: StreamInfo,
+    is_for_kcl: bool,
     shards: Vec<Shard>,
     listed_at: Instant,
     tracker: LivenessTracker,
@@ -61,6 +62,7 @@ impl Watcher {
             stream,
             consumer,
             description,
+            is_for_kcl: access.is_for_kcl(),
             shards,
             listed_at: Instant::now(),
             tracker: LivenessTracker::default(),
@@ -117,6 +119,7 @@ impl Watcher {
             lags: &self.lags,
             now: Instant::now(),
             service_now: self.description.clock.now(),
+            retention: self.description.retention(self.is_for_kcl),
         };
         let with_rates = |row: ShardRow| {
             let rates = Rates { records: self.traffic.rate(&row.shard), ..self.history.rates(&row.shard) };

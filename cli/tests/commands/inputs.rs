@@ -59,9 +59,14 @@ async fn binary_input_is_refused_before_anything_is_sent() {
     ];
     for (bytes, what) in table {
         served.write("x", bytes);
-        for command in ["put x", "put good.txt x", "put", "put x --format lines", "put x --format csv"] {
+        for command in ["put x", "put good.txt x", "put"] {
             let said = served.feed(command, bytes).await.failed(5);
             assert!(said.contains(&format!("it is {what}")) && said.contains("--whole-file"), "{command}: {said}");
+        }
+    }
+    for (bytes, _) in [table[0], table[2]] {
+        for command in ["put --format lines", "put --format csv"] {
+            assert!(served.feed(command, bytes).await.failed(5).contains("it is binary"), "{command}");
         }
     }
     assert_eq!(served.records("quakes").await, [] as [Value; 0]);
@@ -89,4 +94,56 @@ async fn the_list_of_bad_lines_is_capped() {
     let end = "and 2980 more (--show-errors 3000 names all)\nerror: 3000 of 3000 records cannot be published\n";
     assert!(said.lines().count() == 22 && said.ends_with(end), "{} lines", said.lines().count());
     assert_eq!(served.run("put bad.txt --key-field id --show-errors 3000").await.failed(5).lines().count(), 3_001);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_format_is_not_overruled_by_a_signature() {
+    let served = Served::start("quakes:1").await;
+    served.feed("put --key k --format lines", b"%PDF-1.7 was uploaded\nnext\n").await.done();
+    served.feed("put --key k --format csv", &records::gzip(b"BZh1\nx\n")).await.done();
+    assert_eq!(
+        fields(&served.records("quakes").await, "payload"),
+        ["%PDF-1.7 was uploaded", "next", r#"{"BZh1":"x"}"#]
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_byte_order_mark_makes_input_utf_16_and_damaged_text_is_not_published() {
+    let served = Served::start("quakes:1").await;
+    for (command, bytes) in [("put", &b"a\0b\0c\0"[..]), ("put --format lines", b"a\0b\0c\0"), ("put", b"\0a\0b\0\n")] {
+        assert!(served.feed(command, bytes).await.failed(5).contains("UTF-16 without a byte order mark"));
+    }
+    // `@` becomes half a surrogate pair.
+    let utf_16 = |text: &str| -> Vec<u8> {
+        let units = format!("\u{feff}{text}").encode_utf16().collect::<Vec<_>>();
+        units.into_iter().map(|unit| if unit == 0x40 { 0xd800 } else { unit }).flat_map(u16::to_le_bytes).collect()
+    };
+    let table = [
+        ("lines", utf_16("one\nt@o\nthree"), "line 2"),
+        ("lines", [utf_16("cu"), b"t".to_vec()].concat(), "line 1"),
+        ("json", utf_16(r#"["@"]"#), "value 1"),
+        ("csv", utf_16("id\n@\n"), "line 2"),
+        ("aws", utf_16(r#"[{"PartitionKey":"@","Data":"YQ=="}]"#), "record 1"),
+    ];
+    for (format, bytes, place) in table {
+        let said = served.feed(&format!("put --format {format}"), &bytes).await.failed(5);
+        assert!(said.contains(&format!("{place}: its UTF-16 is damaged")), "{said}");
+    }
+    served.feed("put", "\u{feff}\u{fffd}".as_bytes()).await.done();
+    let mut payloads: Vec<_> = served.records("quakes").await.iter().map(|it| it["payload"].to_string()).collect();
+    payloads.sort();
+    assert_eq!(payloads, ["\"one\"", "\"three\"", "\"\u{fffd}\""]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_in_a_markdown_fence_is_not_published_as_lines() {
+    let served = Served::start("quakes:1").await;
+    for before in ["", "Here are the quakes:\n\n"] {
+        for json in [r#"[{"id":1},{"id":2}]"#, "[\n{\"id\":1},\n{\"id\":2}\n]"] {
+            let said = served.feed("put", format!("{before}```json\n{json}\n```\n").as_bytes()).await.failed(5);
+            assert!(said.contains("Markdown fence"), "{said}");
+        }
+    }
+    assert_eq!(served.records("quakes").await, [] as [Value; 0]);
+    served.feed("put", b"Run this:\n```sh\nls\n```\n").await.done();
 }

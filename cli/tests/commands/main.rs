@@ -16,15 +16,19 @@ use tokio::{
 
 mod counts;
 mod credentials;
+mod expiry;
 mod foreign;
 mod inputs;
 mod keys;
+#[cfg(target_os = "linux")]
+mod large;
 mod outputs;
 mod postgres;
 #[cfg(target_os = "linux")]
 mod progress_bars;
 mod records;
 mod redrive;
+mod repairs;
 mod served;
 mod shorthand;
 mod streams;

@@ -147,3 +147,22 @@ async fn tail_decompresses_and_shows_log_events() {
     );
     assert!(objects[3]["decode_error"].as_str().unwrap().contains("gzip"), "{objects:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tail_finds_log_events_by_their_account_and_their_fields() {
+    let site = Site::new(1).await;
+    let fields = json!({ "@source.log": "/shop/web", "@aws.account": "210987654321" });
+    let events = json!([
+        { "id": "77", "timestamp": 1, "message": "one", "extractedFields": fields },
+        { "id": "78", "timestamp": 2, "message": "two" },
+    ]);
+    let logs = json!({
+        "messageType": "DATA_MESSAGE", "owner": "123456789012", "logGroup": "/all", "logStream": "s",
+        "logEvents": events,
+    });
+    site.kinesis.put(STREAM, "k", gzip(logs.to_string().as_bytes())).await;
+    for (text, found) in [("/shop/web", "one\n"), ("210987654321", "one\n"), ("123456789012", "one\ntwo\n"), ("77", "")]
+    {
+        assert_eq!(site.run(&format!("tail --from horizon --no-follow --raw --contains {text}")).await.done(), found);
+    }
+}

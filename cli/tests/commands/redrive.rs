@@ -27,7 +27,7 @@ pub(crate) fn letter(number: u32, key: &str, reason: &str) -> String {
     letter.to_string()
 }
 
-async fn payloads(kinesis: &kinesis_stream_testing::Harness, stream: &str) -> String {
+pub(crate) async fn payloads(kinesis: &kinesis_stream_testing::Harness, stream: &str) -> String {
     let records = kinesis.records(stream, SHARD).await;
     records.into_iter().map(|record| String::from_utf8(record.data).unwrap()).collect::<Vec<_>>().join(" ")
 }
@@ -58,7 +58,7 @@ Nothing was published. To publish 4 records, repeat the command with --apply.
         ("", "1 3 4 2"),
     ];
     for (options, expected) in runs {
-        let Ended { code, err, .. } = served.run(&format!("redrive dead --apply {options}")).await;
+        let Ended { code, err, .. } = served.run(&format!("redrive dead --apply --first-run {options}")).await;
         let notes = usize::from(options.contains("--given-up-by other"));
         assert_eq!((code, err.lines().count()), (0, notes), "{options}: {err}");
         assert_eq!(payloads(&served.kinesis, STREAM).await, expected, "{options}");
@@ -80,7 +80,10 @@ async fn redrive_reads_the_dead_letters_of_every_release() {
             expected.push(DeadLetter::parse(&key, data.clone()).unwrap().original());
             served.kinesis.put(dead, &key, data).await;
         }
-        assert_eq!(fields(&served.run(&format!("redrive {dead} --apply --json")).await.json(), "published"), [5]);
+        assert_eq!(
+            fields(&served.run(&format!("redrive {dead} --apply --first-run --json")).await.json(), "published"),
+            [5]
+        );
     }
     let broker = KinesisBroker::new().endpoint(served.kinesis.endpoint()).test_credentials().connect().await.unwrap();
     let stream = KinesisStream::reliable("stream").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
@@ -124,14 +127,14 @@ async fn redrive_names_what_it_cannot_read_and_guards_its_file() {
     let records = [r#"{"format":"kinesis-dead-letter/99"}"#.to_owned(), "other".to_owned(), letter(1, "k", "late")];
     served.kinesis.put_all("dead", records.map(|data| ("k", data))).await;
     served.write("notes", "my notes\n");
-    assert!(served.run("redrive dead --apply --state notes").await.failed(1).contains("another program"));
+    assert!(served.run("redrive dead --apply --first-run --state notes").await.failed(1).contains("another program"));
     assert_eq!(fs::read(served.home.join("notes")).unwrap(), b"my notes\n");
     let held = fs::File::create(served.home.join("held")).unwrap();
     held.lock().unwrap();
-    assert!(served.run("redrive dead --apply --state held").await.failed(3).contains("another redrive"));
+    assert!(served.run("redrive dead --apply --first-run --state held").await.failed(3).contains("another redrive"));
     assert_eq!(payloads(&served.kinesis, STREAM).await, "");
     for _ in 0..2 {
-        let said = served.run("redrive dead --apply").await.failed(5);
+        let said = served.run("redrive dead --apply --first-run").await.failed(5);
         assert!(said.contains("given: kinesis-dead-letter/99") && said.contains("1 record other than"), "{said}");
         assert_eq!(payloads(&served.kinesis, STREAM).await, "1");
     }
@@ -143,7 +146,7 @@ async fn a_redrive_that_fails_or_is_killed_goes_on_in_order() {
     site.kinesis.create_stream("dead", 1).await;
     site.kinesis.put_all("dead", (1..=4).map(|number| ("k", letter(number, "k", "late")))).await;
     let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
-    let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
+    let command = format!("redrive dead --apply --first-run --endpoint {endpoint} --state \"{}\"", state.display());
     // A role that may only call PutRecord gets the first record through.
     faults.on(Op::PutRecords).fail(AwsError::ACCESS_DENIED);
     faults.on(Op::PutRecord).nth(2).fail(AwsError::ACCESS_DENIED);
@@ -170,7 +173,7 @@ async fn a_redrive_that_is_told_to_stop_waits_for_its_records_and_repeats_none()
         site.kinesis.create_stream("dead", 1).await;
         site.kinesis.put_all("dead", (1..=3).map(|number| ("k", letter(number, "k", "late")))).await;
         let (faults, endpoint) = (site.kinesis.faults(), site.kinesis.endpoint());
-        let command = format!("redrive dead --apply --endpoint {endpoint} --state \"{}\"", state.display());
+        let command = format!("redrive dead --apply --first-run --endpoint {endpoint} --state \"{}\"", state.display());
         faults.clear();
         let held = faults.on(Op::PutRecords).nth(2).hold();
         let mut stopped = tool().args(words(&command)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -226,7 +229,7 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
     let counted = served.run("redrive dead").await;
     assert!(counted.code == 0 && counted.err.contains("too large for 3 dead letters"), "{}", counted.err);
     for _ in 0..2 {
-        let said = served.run("redrive dead --apply --to again").await.failed(5);
+        let said = served.run("redrive dead --apply --first-run --to again").await.failed(5);
         assert!(said.contains(&format!("{SHARD}:7 has expired from orders")), "{said}");
         assert!(!said.contains("WARN"), "{said}");
     }
@@ -261,7 +264,8 @@ fn reference(number: &str) -> Value {
 
 async fn redrive_references(site: &Site) -> Ended {
     let state = std::env::temp_dir().join(unique("redrive"));
-    let ended = site.run_on("dead", &format!("redrive --apply --to again --state \"{}\"", state.display())).await;
+    let ended =
+        site.run_on("dead", &format!("redrive --apply --first-run --to again --state \"{}\"", state.display())).await;
     fs::remove_file(state).unwrap();
     ended
 }

@@ -40,7 +40,7 @@ impl Served {
         self.variables.insert(name.to_owned(), value.to_owned());
     }
 
-    fn in_shell(&self, mut command: Command) -> Command {
+    pub(crate) fn in_shell(&self, mut command: Command) -> Command {
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).envs(&self.variables);
         command.current_dir(&self.home).kill_on_drop(true);
         command

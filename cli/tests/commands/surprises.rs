@@ -75,7 +75,7 @@ async fn redrive_publishes_only_the_letters_of_the_consumer_that_is_named() {
     let served = Served::start("orders:1 dead:1").await;
     let letters = [letter(1, "k", "late"), letter(2, "k", "late").replace("billing", "other")];
     served.kinesis.put_all("dead", letters.map(|letter| ("k", letter))).await;
-    served.run("redrive dead --consumer other --apply").await.done();
+    served.run("redrive dead --consumer other --apply --first-run").await.done();
     let of_shell = finish(served.command("redrive dead --apply").env("KINESIS_STREAM_CONSUMER", "other"), b"").await;
     assert!(of_shell.code == 0 && of_shell.err.contains("--given-up-by"), "{of_shell:?}");
     assert_eq!(fields(&served.records(STREAM).await, "payload"), ["2"]);
@@ -93,7 +93,7 @@ async fn redrive_sums_up_reasons_with_ids_and_publishes_in_batches_in_the_order_
     assert!(summary.lines().count() == 3 && summary.contains("2000  orders  no customer * in *"), "{summary}");
 
     site.kinesis.faults().clear();
-    run(words(&format!("{command} --apply"))).await.done();
+    run(words(&format!("{command} --apply --first-run"))).await.done();
     std::fs::remove_file(state).unwrap();
     let calls = [Op::PutRecord, Op::PutRecords].map(|op| site.kinesis.faults().calls(op).len());
     assert!(calls[0] == 0 && calls[1] <= 200, "{calls:?}");
@@ -282,4 +282,24 @@ async fn put_keeps_csv_values_in_quotes_as_text() {
     assert_eq!(fields(&served.records(STREAM).await, "payload"), expected);
     let all = served.feed("put --format csv --typed", b"a,b\n\"1\",\"x\"\n\"2\",\"y\"\n").await;
     assert_eq!((all.code, all.err.matches("all its values in quotes").count()), (0, 1), "{all:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_endpoint_is_called_in_the_region_of_the_environment() {
+    let served = Served::start("orders:1").await;
+    let region = async |variable: Option<&str>, options: &str| {
+        // The refusal of an ARN names the region that the tool would have called.
+        let mut command =
+            served.command(&format!("shards -s arn:aws:kinesis:sa-east-1:000000000000:stream/a {options}"));
+        command.env_remove("AWS_REGION").env_remove("AWS_DEFAULT_REGION").envs(variable.map(|it| ("AWS_REGION", it)));
+        let said = finish(&mut command, b"").await.failed(2);
+        said.split_once("is not in ").unwrap().1.split_once(':').unwrap().0.to_owned()
+    };
+    assert_eq!(region(None, "").await, "us-east-1");
+    assert_eq!(region(Some("eu-west-1"), "").await, "eu-west-1");
+    std::fs::create_dir(served.home.join(".aws")).unwrap();
+    served.write(".aws/config", "[default]\nregion = eu-north-1\n");
+    assert_eq!(region(None, "").await, "eu-north-1");
+    assert_eq!(region(Some("eu-west-1"), "").await, "eu-west-1");
+    assert_eq!(region(Some("eu-west-1"), "--region us-west-2").await, "us-west-2");
 }
