@@ -467,13 +467,15 @@ impl Lease {
         marks(self).quiet_until
     }
 
-    /// Returns the time at which a [bounded read](crate::KinesisStream::stop_at) stopped at the row's checkpoint,
-    /// having read all earlier records. The time is in Unix milliseconds by the service's clock.
+    /// Returns the latest time at which the consumer is known to have had no unread record after the checkpoint: while
+    /// the shard was idle, or when a [bounded read](crate::KinesisStream::stop_at) stopped. The time is in Unix
+    /// milliseconds by the service's clock.
     ///
-    /// Returns `None` if no bounded read has stopped there.
+    /// Unlike [`quiet_until`](Self::quiet_until), it may come from an earlier epoch. Use it to judge whether records
+    /// have expired unread, and not as a place to read from.
     #[must_use]
-    pub fn stopped_at(&self) -> Option<i64> {
-        marks(self).stopped_at
+    pub fn caught_up_at(&self) -> Option<i64> {
+        quiet_mark::caught_up_at(self)
     }
 
     /// Returns how often the consumer has ended in this shard without progress, or `None` if the row records no such

@@ -20,13 +20,23 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// Returns whether the checkpoint of `lease` has expired, with nothing to show that no later record has.
-    pub(crate) fn has_expired(self, lease: &Lease, lag: &ShardLag) -> bool {
-        self.decide(lease.checkpoint.as_ref(), lease.quiet_until().max(lease.stopped_at()), lag)
+    /// `has_listed_parent` says whether the stream still lists a parent of the shard.
+    pub(crate) fn has_expired(self, lease: &Lease, lag: &ShardLag, has_listed_parent: bool) -> bool {
+        self.decide(lease.checkpoint.as_ref(), lease.caught_up_at(), lag, has_listed_parent)
     }
 
-    fn decide(self, checkpoint: Option<&Checkpoint>, read_until: Option<i64>, lag: &ShardLag) -> bool {
+    fn decide(
+        self,
+        checkpoint: Option<&Checkpoint>,
+        read_until: Option<i64>,
+        lag: &ShardLag,
+        has_listed_parent: bool,
+    ) -> bool {
         let is_gone = match checkpoint {
-            Some(Checkpoint::Since(time @ 1..)) => self.created.max(Some(*time)) < self.horizon,
+            // A consumer that starts at the oldest record claims no records before the time at which it was caught up.
+            Some(Checkpoint::Since(..=0)) => read_until.is_some() && self.created < self.horizon,
+            // All records of a shard are newer than those of its parents.
+            Some(Checkpoint::Since(time)) => !has_listed_parent && self.created.max(Some(*time)) < self.horizon,
             _ => lag.is_record_gone,
         };
         let has_missed_nothing = read_until.is_some() && read_until >= self.horizon;
@@ -54,6 +64,8 @@ mod tests {
             (&record, true, Some(99), 5, [true, true]),
             (&record, true, Some(100), 5, [false, false]),
             (&Checkpoint::Since(0), false, None, 5, [false, false]),
+            (&Checkpoint::Since(0), false, Some(99), 5, [true, true]),
+            (&Checkpoint::Since(0), false, Some(100), 5, [false, false]),
             (&Checkpoint::Since(99), false, None, 0, [true, false]),
             (&Checkpoint::Since(99), false, Some(100), 0, [false, false]),
             (&Checkpoint::Since(100), false, None, 5, [false, false]),
@@ -65,6 +77,7 @@ mod tests {
                     Some(checkpoint),
                     read_until,
                     &lag,
+                    false,
                 )
             });
             assert_eq!(verdicts, expected, "{checkpoint} {read_until:?} {lag:?}");

@@ -6,11 +6,14 @@ use aws_smithy_types::base64;
 use kinesis_stream::{Outgoing, Record};
 use serde::{
     Deserialize, Deserializer as _,
-    de::{MapAccess, Visitor},
+    de::{IgnoredAny, MapAccess, Visitor},
 };
 use serde_json::{Map, Value, json, value::RawValue};
 
-use crate::output;
+use crate::{output, stream_client::MAX_RECORD_BYTES};
+
+/// The most headers that the library publishes with a record.
+const MAX_HEADERS: usize = 1_024;
 
 /// Converts a record to JSON, with its payload as stored.
 ///
@@ -90,12 +93,13 @@ pub(crate) fn find_fields<'a, const N: usize>(
 
 /// The fields of a `tail --json` record that `put` reads.
 #[derive(Deserialize)]
-struct Written {
+struct Written<'a> {
     partition_key: Option<String>,
     explicit_hash_key: Option<String>,
-    #[serde(default)]
-    headers: BTreeMap<String, String>,
-    header_list: Option<Vec<Header>>,
+    #[serde(borrow)]
+    headers: Option<&'a RawValue>,
+    #[serde(borrow)]
+    header_list: Option<&'a RawValue>,
     payload: Option<String>,
     payload_base64: Option<String>,
 }
@@ -109,12 +113,10 @@ struct Header {
 
 /// Parses a record from the output of `tail --json`. `key` supplies the partition key if the record has none.
 pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing, String> {
-    let parsed: Written = serde_json::from_str(text)
-        .map_err(|error| format!("not a record of `tail --json`: {}", format_error(&error)))?;
+    let parsed: Written = parse(text)?;
     let payload = decode_bytes("payload", parsed.payload, parsed.payload_base64)?;
     let mut record = Outgoing::new(parsed.partition_key.unwrap_or_else(key), payload);
-    let plain = |(name, value)| Header { name, value: Some(value), value_base64: None };
-    for header in parsed.header_list.unwrap_or_else(|| parsed.headers.into_iter().map(plain).collect()) {
+    for header in parse_headers(parsed.header_list, parsed.headers)? {
         record = record.header(header.name, decode_bytes("value", header.value, header.value_base64)?);
     }
     if let Some(hash) = parsed.explicit_hash_key {
@@ -127,6 +129,27 @@ pub(crate) fn read(text: &str, key: impl FnOnce() -> String) -> Result<Outgoing,
         }
     }
     Ok(record)
+}
+
+fn parse<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, String> {
+    serde_json::from_str(json).map_err(|error| format!("not a record of `tail --json`: {}", format_error(&error)))
+}
+
+/// Parses the field `header_list`, or else `headers`. Checks the size first, because a short header takes many times
+/// its text in memory.
+fn parse_headers(list: Option<&RawValue>, object: Option<&RawValue>) -> Result<Vec<Header>, String> {
+    match (list.map(RawValue::get), object.map(RawValue::get)) {
+        (Some(list), _) => match parse::<Vec<IgnoredAny>>(list)?.len() {
+            ..=MAX_HEADERS => parse(list),
+            count => Err(format!("a record has at most {MAX_HEADERS} headers, and this one {count}")),
+        },
+        (None, Some(object)) if object.len() > MAX_RECORD_BYTES => Err("its headers have over 10 MiB".to_owned()),
+        (None, Some(object)) => {
+            let plain = |(name, value)| Header { name, value: Some(value), value_base64: None };
+            Ok(parse::<BTreeMap<String, String>>(object)?.into_iter().map(plain).collect())
+        }
+        (None, None) => Ok(Vec::new()),
+    }
 }
 
 /// Returns the bytes of the field `name`, given either as `text` or `encoded` in Base64. Exactly one of the two must be

@@ -215,16 +215,19 @@ impl ConsumerSnapshot<'_> {
         let mut rows: BTreeMap<ShardId, ShardRow> =
             self.shards.iter().map(|shard| (shard.id.clone(), self.unread_row(shard))).collect();
         let with_started_child: BTreeSet<_> = self.leases.rows.iter().flat_map(|lease| &lease.parents).collect();
+        let listed: BTreeSet<_> = self.shards.iter().map(|shard| &shard.id).collect();
+        let has_listed_parent = |shard: &&Shard| shard.parents.iter().any(|parent| listed.contains(parent));
+        let with_listed_parent: BTreeSet<_> = self.shards.iter().filter(has_listed_parent).map(|it| &it.id).collect();
         for lease in &self.leases.rows {
             let shard = &lease.key.shard;
             let measured = self.lags.get(shard);
             let row = ShardRow::from_lease(lease, self.tracker.liveness(lease, self.now));
             let mut row = row.with_lag(measured, self.service_now);
             row.checkpoint_expired = match measured {
-                Some(Ok(lag)) => self.retention.has_expired(lease, lag),
+                Some(Ok(lag)) => self.retention.has_expired(lease, lag, with_listed_parent.contains(shard)),
                 // The whole shard is gone. Its row can outlast the consumer's move to the children.
                 Some(Err(_)) => {
-                    !rows.contains_key(shard)
+                    !listed.contains(shard)
                         && !with_started_child.contains(shard)
                         && lease.is_of_stream(self.retention.created)
                 }

@@ -250,7 +250,10 @@ impl Planner {
             }
             PlannerInput::ShardEnded => {
                 // A listing has every retained shard, so one for each end would make a backlog of reshards quadratic.
-                if !self.state.stream.knows_all_children(local) {
+                if self.state.stream.knows_all_children(local) {
+                    // Let the pass ask for a listing if the last one is too old to take the children.
+                    self.listings.take_ended();
+                } else {
                     self.listings.request(now);
                 }
                 self.has_new_shards = true;

@@ -160,6 +160,16 @@ pub(crate) fn marks(row: &Lease) -> Marks {
     row.quiet.as_ref().and_then(|mark| parse(&mark.0, row)).unwrap_or_default()
 }
 
+/// Returns the latest time in any `quiet/1` that names the checkpoint of `row`, whatever its epoch.
+pub(super) fn caught_up_at(row: &Lease) -> Option<i64> {
+    let checkpoint = row.checkpoint.as_ref()?.to_string();
+    let time = |part: &str| match part.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        [QUIET, _, millis, named] if named == checkpoint => millis.parse().ok(),
+        _ => None,
+    };
+    row.quiet.as_ref()?.0.split(SEPARATOR).filter_map(time).max()
+}
+
 /// Returns the newest acknowledged record that the checkpoint of `row` covers: the record in its `acked/1` mark, or
 /// else the checkpoint's own record.
 pub(crate) fn newest_ack(row: &Lease) -> Option<ExtendedSequenceNumber> {

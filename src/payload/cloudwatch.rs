@@ -1,11 +1,15 @@
 //! Decodes the records that a CloudWatch Logs subscription filter writes.
 
 use std::{
+    fmt,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer,
+    de::{MapAccess, Visitor, value::MapAccessDeserializer},
+};
 
 use super::{
     compressed::decompress, error::PayloadError, extracted_fields::ExtractedFields, json_text::parse_values,
@@ -70,13 +74,35 @@ enum Kind {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(remote = "Self", rename_all = "camelCase")]
 struct Event {
     id: String,
     timestamp: u64,
     message: String,
     #[serde(default, deserialize_with = "deserialize_fields")]
     extracted_fields: ExtractedFields,
+}
+
+/// Accepts only an object. Serde would also accept an array of the fields, which packs four times as many events into
+/// the limit of the decompression.
+impl<'de> Deserialize<'de> for Event {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ObjectVisitor;
+
+        impl<'de> Visitor<'de> for ObjectVisitor {
+            type Value = Event;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a log event")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Event, A::Error> {
+                Event::deserialize(MapAccessDeserializer::new(fields))
+            }
+        }
+
+        deserializer.deserialize_map(ObjectVisitor)
+    }
 }
 
 /// Decodes the log events from a CloudWatch Logs subscription filter, whether compressed or not.

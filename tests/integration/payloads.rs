@@ -215,6 +215,13 @@ async fn a_decoder_does_not_quote_control_characters() {
     assert!(error.source.to_string().contains(r"`\u{1b}[2J\n`") && error.source.line() == 1, "{error:?}");
     let error = testing::delivery(text).build().0.try_map(|_| Err::<(), _>("\u{1b}")).unwrap_err();
     assert!(format!("{error:?}").contains(r"\u{1b}"), "{error:?}");
+    assert_eq!(format!("{:?}", kinesis_stream::ShardId::from("\u{1b}")), r"\u{1b}");
+}
+
+#[test]
+fn a_log_event_is_an_object() {
+    let origin = r#""messageType":"DATA_MESSAGE","owner":"1","logGroup":"/shop","logStream":"web""#;
+    assert_refused(payload::cloudwatch_logs(&format!(r#"{{{origin},"logEvents":[["",0,"",null]]}}"#)), "a log event");
 }
 
 #[test]

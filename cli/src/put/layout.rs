@@ -77,19 +77,18 @@ fn is_json(head: &[u8]) -> bool {
     }
 }
 
-/// Returns whether a Markdown fence in the first lines has a JSON array or object next to it. The JSON is before the
-/// fence if `--skip-lines` has removed the opening one.
+/// Returns whether one of the first lines begins a Markdown fence, and a JSON array or object is next to a fence. The
+/// JSON is before the fence if `--skip-lines` has removed the opening one.
 fn has_fenced_json(head: &[u8]) -> bool {
+    const FENCE: &str = "```";
     let text = String::from_utf8_lossy(head);
-    let is_fence = |line: &&str| ["```", "~~~"].iter().any(|fence| line.trim_ascii_start().starts_with(fence));
-    let lines: Vec<_> = text.split_inclusive('\n').collect();
-    let is_json = |part: &[&str]| {
-        let part = part.concat();
-        let mut values = Deserializer::from_str(&part).into_iter::<IgnoredAny>();
-        part.trim_ascii_start().starts_with(['[', '{'])
-            && values.find_map(Result::err).is_none_or(|error| error.is_eof())
+    let is_json = |part: &str| {
+        let code = part.trim_start_matches(|ch: char| ch.is_ascii_alphanumeric() || ch == '`').trim_ascii_start();
+        let mut values = Deserializer::from_str(code).into_iter::<IgnoredAny>();
+        code.starts_with(['[', '{']) && values.find_map(Result::err).is_none_or(|error| error.is_eof())
     };
-    lines.iter().take(MAX_PREAMBLE_LINES).any(is_fence) && lines.split(is_fence).take(2).any(is_json)
+    let lines = text.split(['\r', '\n']).map(str::trim_ascii_start).filter(|line| !line.is_empty());
+    lines.take(MAX_PREAMBLE_LINES).any(|line| line.starts_with(FENCE)) && text.split(FENCE).any(is_json)
 }
 
 /// Returns whether the text starts with JSON objects that have no line break between them, as Firehose writes them.
@@ -194,7 +193,12 @@ mod tests {
             ("/* a */ [{}]", Err("remove that")),
             ("```json\n[\n{}\n]\n```", Err("Markdown fence")),
             ("```\r\n[{},{}]\r\n```\r\n", Err("Markdown fence")),
-            ("Here:\n~~~json\n[1,2]\n~~~\nDone.", Err("Markdown fence")),
+            ("```sh\nls\n```\nIt prints:\n```json\n[1,2]\n```\nDone.", Err("Markdown fence")),
+            ("```json\n[{}]```", Err("Markdown fence")),
+            ("```json [{}] ```", Err("Markdown fence")),
+            ("Here:\r```json\r[{}]\r```\r", Err("Markdown fence")),
+            ("~~~~~~ started ~~~~~~\n{}\n{}\n", Ok(Layout::Lines)),
+            ("{\"a\":\"```json [1] ```\"}\n{}\n", Ok(Layout::Lines)),
             ("\n[{},{}]\n```\n", Err("Markdown fence")),
             ("```\n[INFO] up\n```\n", Ok(Layout::Lines)),
             ("HTTP/1.1 200 OK\nvia: a\n\n[\n{\"a\":1}\n]\n", Err("add --skip-lines 3")),

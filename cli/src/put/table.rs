@@ -24,6 +24,9 @@ const SEPARATORS: [u8; 4] = [b'|', b',', b';', b'\t'];
 /// How many rows are sampled to detect the separator, and to check that the first row is the header.
 const SAMPLE_ROWS: usize = 100;
 
+/// The maximum size of the header. The record of each row repeats it.
+const MAX_HEADER_BYTES: usize = 1 << 20;
+
 /// The maximum number of column names in an error message.
 const MAX_LISTED_COLUMNS: usize = 30;
 
@@ -150,6 +153,9 @@ impl Columns {
         key_field: Option<&str>,
         typing: &TypingOptions,
     ) -> Result<Self, String> {
+        if row.as_slice().len() > MAX_HEADER_BYTES {
+            return Err("the header has over 1 MiB, which each record would repeat: is it the header?".to_owned());
+        }
         let mut names: Vec<_> = decode_fields(row)?.into_iter().take(used_width(row)).map(str::to_owned).collect();
         let rows = sample.get(1..).unwrap_or_default();
         let wider: Vec<_> = rows.iter().filter(|(.., width)| *width > names.len()).collect();

@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use kinesis_stream::{DeadLetter, Record};
+use kinesis_stream::Record;
 use md5::{Digest, Md5};
 
 use crate::cli_error::CliError;
@@ -57,11 +57,11 @@ impl RedriveId {
         Self(u128::from_be_bytes(digest.finalize().into()))
     }
 
-    /// Computes the id under which a letter is dismissed. It includes the consumer, because another consumer that has
-    /// given up the same record may still need it.
-    pub(super) fn of_dismissal(letter: &DeadLetter, created: Option<i64>) -> Self {
-        let Self(record) = Self::new(letter.record(), letter.record().stream(), created);
-        let digest = Md5::new().chain_update(record.to_be_bytes()).chain_update(letter.consumer());
+    /// Computes the id under which a letter for `record` is dismissed. It includes the letter's `location` in its
+    /// stream, because another letter for that record may have another reason, or come from another consumer.
+    pub(super) fn of_dismissal(record: &Record, location: &str, created: Option<i64>) -> Self {
+        let Self(record) = Self::new(record, record.stream(), created);
+        let digest = Md5::new().chain_update(record.to_be_bytes()).chain_update(location);
         Self(u128::from_be_bytes(digest.finalize().into()))
     }
 }
@@ -245,12 +245,14 @@ fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
 
 #[cfg(test)]
 mod tests {
+    use kinesis_stream::DeadLetter;
+
     use super::*;
 
-    fn letter(number: &str, consumer: &str) -> DeadLetter {
+    fn letter(number: &str) -> DeadLetter {
         let letter = serde_json::json!({
             "format": "kinesis-dead-letter/1", "stream": "orders", "shard": "shardId-000000000000",
-            "sequence_number": number, "partition_key": "k", "consumer": consumer, "attempts": 1, "rejected": false,
+            "sequence_number": number, "partition_key": "k", "consumer": "c", "attempts": 1, "rejected": false,
             "reason": "r", "payload": "text",
         });
         DeadLetter::parse("k", letter.to_string()).unwrap()
@@ -262,29 +264,30 @@ mod tests {
         let journal =
             RedriveLog::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/redrive-1.log")).unwrap();
         for (number, is_due, was_in_flight) in [("1", false, false), ("2", true, true), ("3", true, false)] {
-            let letter = letter(number, "c");
+            let letter = letter(number);
             let id = RedriveId::new(letter.record(), "orders", Some(1_767_225_600_000));
             assert_eq!((journal.needs_publish(id), journal.was_in_flight(id)), (is_due, was_in_flight), "{number}");
         }
     }
 
-    /// It is the file of the first format, after `billing` has had the letter of record 3 dismissed.
+    /// It is the file of the first format, after the dismissal of a letter for record 3.
     #[test]
     fn a_file_of_the_second_format_keeps_its_meaning() {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
         let created = Some(1_767_225_600_000);
         let journal = RedriveLog::read(&data.join("redrive-2.log")).unwrap();
-        let table = [("1", "billing", false, false), ("3", "billing", true, true), ("3", "audit", true, false)];
-        for (number, consumer, is_due, was_dismissed) in table {
-            let letter = letter(number, consumer);
-            assert_eq!(journal.needs_publish(RedriveId::new(letter.record(), "orders", created)), is_due);
-            assert_eq!(journal.was_dismissed(RedriveId::of_dismissal(&letter, created)), was_dismissed);
+        let dismissal = |number, location| RedriveId::of_dismissal(letter(number).record(), location, created);
+        let (dismissed, other) = ("shardId-000000000000:30", "shardId-000000000000:31");
+        let table = [("1", dismissed, false, false), ("3", dismissed, true, true), ("3", other, true, false)];
+        for (number, location, is_due, was_dismissed) in table {
+            assert_eq!(journal.needs_publish(RedriveId::new(letter(number).record(), "orders", created)), is_due);
+            assert_eq!(journal.was_dismissed(dismissal(number, location)), was_dismissed);
         }
 
         let path = env::temp_dir().join(kinesis_stream_testing::unique("redrive"));
         fs::copy(data.join("redrive-1.log"), &path).unwrap();
         let mut journal = RedriveLog::open(&path).unwrap();
-        journal.append(RedriveId::of_dismissal(&letter("3", "billing"), created), RedriveStatus::Dismissed).unwrap();
+        journal.append(dismissal("3", dismissed), RedriveStatus::Dismissed).unwrap();
         journal.close().unwrap();
         let written = fs::read_to_string(&path).unwrap();
         fs::remove_file(path).unwrap();

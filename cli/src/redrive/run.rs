@@ -117,7 +117,7 @@ impl<'a> RedriveRun<'a> {
         if *self.is_stopped.borrow() || arrived_at > Some(self.started_at) {
             return;
         }
-        let location = format!("{}:{}", delivery.shard(), delivery.sequence_number());
+        let location = format!("{}:{}", delivery.shard(), delivery.extended_sequence_number());
         match DeadLetter::try_from(delivery).inspect(|letter| self.state().stats.add_consumer(letter)) {
             Ok(letter) if self.options.filter.matches(&letter) => {
                 if let Err(failure) = self.redrive(&letter, &location, arrived_at).await {
@@ -137,7 +137,7 @@ impl<'a> RedriveRun<'a> {
     async fn redrive(&self, letter: &DeadLetter, location: &str, arrived_at: Option<i64>) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
-        let dismissal = RedriveId::of_dismissal(letter, self.stream_created);
+        let dismissal = RedriveId::of_dismissal(letter.record(), location, self.stream_created);
         if self.claim(letter, (id, dismissal), arrived_at) != LetterState::Pending {
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl<'a> RedriveRun<'a> {
     }
 
     /// Passes the record through `--transform`, if that is given. Returns `None` and counts a reject if the command
-    /// fails. Also returns `None` once the run has failed, since the Ctrl-C that stops it reaches the commands too.
+    /// fails. Starts no command once the run has failed, and returns `None` then too.
     async fn transformed(&self, record: Outgoing, location: &str) -> Result<Option<Outgoing>> {
         let Some(command) = &self.options.transform else { return Ok(Some(record)) };
         let _permit = self.commands.acquire().await?;
@@ -206,11 +206,7 @@ impl<'a> RedriveRun<'a> {
             return Ok(None);
         }
         let changed = transform::apply(command, &record).await;
-        let state = &mut *self.state();
-        if state.failure.is_some() {
-            return Ok(None);
-        }
-        Ok(changed.map_err(|problem| state.stats.rejects.add(&format!("{location}: {problem}"))).ok())
+        Ok(changed.map_err(|problem| self.state().stats.rejects.add(&format!("{location}: {problem}"))).ok())
     }
 
     /// Returns the original record of a dead letter, which is fetched if the letter has no payload. Returns `None` and
@@ -236,8 +232,8 @@ impl<'a> RedriveRun<'a> {
         Ok(None)
     }
 
-    /// Counts the dead letter, and returns its state. A pending letter counts towards `--limit`, and a second letter
-    /// for the same record is then no longer pending.
+    /// Counts the dead letter, and returns its state. A pending letter counts towards `--limit`. Unless the run
+    /// dismisses letters, a second letter for the same record is then no longer pending.
     fn claim(
         &self,
         letter: &DeadLetter,
@@ -249,7 +245,7 @@ impl<'a> RedriveRun<'a> {
             LetterState::DoneBefore
         } else if state.log.was_dismissed(dismissal) {
             LetterState::Dismissed
-        } else if state.log.claim(if self.options.dismiss { dismissal } else { id }) {
+        } else if self.options.dismiss || state.log.claim(id) {
             LetterState::Pending
         } else {
             LetterState::DoneBefore

@@ -5,7 +5,7 @@ use std::{io, process::Stdio, time::Duration};
 use kinesis_stream::{Bytes, Outgoing};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    process::Command,
+    process::{Child, Command},
     time::timeout,
     try_join,
 };
@@ -25,7 +25,7 @@ const MAX_SHOWN_BYTES: usize = 1_000;
 ///
 /// # Cancel safety
 ///
-/// Dropping the future kills the shell.
+/// Dropping the future kills the command.
 pub(super) async fn apply(command: &str, record: &Outgoing) -> Result<Outgoing, String> {
     let payload = match timeout(TIMEOUT, run(command, record.payload())).await {
         Ok(printed) => printed.map_err(|error| format!("--transform failed: {error}"))?,
@@ -41,7 +41,8 @@ pub(super) async fn apply(command: &str, record: &Outgoing) -> Result<Outgoing, 
 async fn run(command: &str, payload: &Bytes) -> io::Result<Vec<u8>> {
     let mut shell = shell(command);
     shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = shell.spawn()?;
+    let mut running = RunningCommand(shell.spawn()?);
+    let child = &mut running.0;
     let (Some(mut stdin), Some(stdout), Some(stderr)) = (child.stdin.take(), child.stdout.take(), child.stderr.take())
     else {
         return Err(io::Error::other("it has no pipes"));
@@ -64,10 +65,25 @@ async fn run(command: &str, payload: &Bytes) -> io::Result<Vec<u8>> {
     Err(io::Error::other(if errors.is_empty() { problem } else { format!("{problem}: {errors}") }))
 }
 
+/// A shell that is killed on drop unless it has been awaited. On Unix, so are the processes that it has started.
+struct RunningCommand(Child);
+
+#[cfg(unix)]
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        use rustix::process::{Pid, Signal, kill_process_group};
+        // An awaited child has no id, so this cannot hit a group that has reused it.
+        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+            // It fails if the processes have ended already.
+            _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
 #[cfg(unix)]
 fn shell(command: &str) -> Command {
     let mut shell = Command::new("sh");
-    shell.args(["-c", command]);
+    shell.args(["-c", command]).process_group(0);
     shell
 }
 

@@ -93,3 +93,40 @@ async fn lag_fails_for_an_unfinished_shard_that_is_gone_until_a_child_has_starte
     site.leases().take(&child).await.unwrap();
     site.run("lag --max 20h").await.done();
 }
+
+/// Gives a shard a row with this checkpoint, and with a quiet mark of this age in hours.
+async fn store_row(site: &Site, shard: &str, checkpoint: Checkpoint, quiet_hours: Option<i64>) {
+    let (leases, key) = (site.leases(), LeaseKey::new("billing", STREAM, shard));
+    leases.take(&Take::new(key.clone(), "first")).await.unwrap();
+    let mark = quiet_hours.map(|hours| format!("quiet/1 1 {} {checkpoint}", hours_ago(hours)).as_str().into());
+    let renewal = Renewal::default().with_checkpoint(Some(checkpoint)).with_quiet(mark);
+    leases.renew_with(&Held::new(key, "first", 1), &renewal).await.unwrap();
+    site.kinesis.faults().on(Op::DescribeStreamSummary).edit(|answer| {
+        answer["StreamDescriptionSummary"]["StreamCreationTimestamp"] = (hours_ago(99) / 1_000).into();
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_at_the_horizon_expires_with_its_quiet_mark() {
+    for (quiet_hours, code) in [(None, 0), (Some(23), 0), (Some(25), 4)] {
+        let site = Site::new(1).await;
+        store_row(&site, "shardId-000000000000", Checkpoint::Since(0), quiet_hours).await;
+        assert_eq!(site.run("lag --max 20h").await.code, code, "{quiet_hours:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_has_lost_nothing_while_its_parent_is_retained() {
+    let site = Site::new(1).await;
+    let [child, _] = site.kinesis.split(STREAM, "shardId-000000000000").await;
+    store_row(&site, &child, Checkpoint::Since(hours_ago(25)), None).await;
+    site.run("lag --max 20h").await.done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn releasing_the_lease_of_an_idle_shard_does_not_make_it_expired() {
+    let site = Site::new(1).await;
+    store_row(&site, "shardId-000000000000", Checkpoint::Since(hours_ago(48)), Some(1)).await;
+    site.run("release 0 --apply --force").await.done();
+    site.run("lag --max 20h").await.done();
+}

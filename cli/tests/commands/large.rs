@@ -79,3 +79,21 @@ async fn put_does_not_index_the_elements_of_a_long_list() {
         assert!(run_capped(&served, &format!("put a.gz {options}")).await.failed(5).contains("1 of 1 record"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn put_counts_headers_before_it_builds_them() {
+    let served = Served::start("quakes:1").await;
+    let record = |headers: usize| {
+        format!(r#"{{"payload":"x","header_list":[{}]}}"#, [r#"["a","b",null]"#].repeat(headers).join(","))
+    };
+    served.write("a.gz", gzip(format!("{}\n{}\n", record(2_000_000), record(1_024)).as_bytes()));
+    let ended = run_capped(&served, "put a.gz --format records").await;
+    assert!(ended.out.starts_with("published 1 record") && ended.failed(5).contains("at most 1024 headers"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn put_does_not_repeat_a_huge_header_for_each_row() {
+    let served = Served::start("quakes:1").await;
+    served.write("a.csv", format!("{}\n1\n2\n", "x".repeat(2 << 20)));
+    assert!(served.run("put a.csv --format csv").await.failed(5).contains("line 1: the header has over 1 MiB"));
+}

@@ -126,6 +126,32 @@ async fn dismissing_the_letter_of_one_consumer_leaves_that_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_dismissal_leaves_other_and_later_letters_of_its_record_pending() {
+    let served = with_letters([letter(1, "k", "no such customer"), letter(1, "k", "timed out")]).await;
+    served.run("redrive dead --state s --dismiss --apply --reason customer").await.done();
+    served.run("redrive dead --state s --check").await.failed(4);
+    served.run("redrive dead --state s --dismiss --apply").await.done();
+    served.run("redrive dead --state s --check").await.done();
+    served.kinesis.put("dead", "k", letter(1, "k", "timed out")).await;
+    served.run("redrive dead --state s --apply").await.done();
+    assert_eq!(payloads(&served.kinesis, STREAM).await, "1");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_is_given_up_leaves_no_process_behind() {
+    let served = with_letters([letter(1, "k", "late")]).await;
+    transform(&served, "sleep 100 & echo $! > child; yes", "--apply").await.failed(5);
+    let status = format!("/proc/{}/status", fs::read_to_string(served.home.join("child")).unwrap().trim());
+    let ended = async {
+        while fs::read_to_string(&status).is_ok_and(|status| !status.contains("zombie")) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), ended).await.expect("the process is killed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_check_passes_only_if_it_has_understood_every_letter() {
     let served = Served::start("dead:1").await;
     served.run("redrive dead --check").await.done();

@@ -180,3 +180,19 @@ async fn the_end_of_a_shard_causes_a_listing_if_one_child_of_its_split_is_unknow
     assert_eq!(name(&next(&mut subscription).await), "c0");
     assert!(harness.millis() < 2_000, "{}", harness.millis());
 }
+
+// H4
+#[tokio::test(start_paused = true)]
+async fn known_children_start_at_once_if_their_last_listing_is_old() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 1);
+    harness.kinesis.split("a", ["b", "c"]);
+    harness.kinesis.put("b", 1);
+    let stream = horizon().lease_ttl(seconds(240)).renew_interval(seconds(60)).list_interval(seconds(25));
+    let mut subscription = harness.instance("me").subscribe(stream).await;
+    let parent = next(&mut subscription).await;
+    harness.until(37_000).await;
+    parent.ack();
+    assert_eq!(name(&next(&mut subscription).await), "b0");
+    assert!(harness.millis() < 38_000, "{}", harness.millis());
+}
