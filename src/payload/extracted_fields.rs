@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 
 /// The fields that a subscription filter has extracted from a [`LogEvent`](super::LogEvent), by name.
 ///
-/// It serializes as a JSON object. Indexing gives `null` for a missing field, as it does for a [`Value`]. A lookup takes
-/// time in proportion to the number of fields.
+/// It serializes as a JSON object. Indexing gives `null` for a missing field, as it does for a [`Value`]. A lookup
+/// takes time in proportion to the number of fields.
 ///
 /// ```
 /// use kinesis_stream::payload::LogEvent;

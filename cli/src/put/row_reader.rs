@@ -71,29 +71,42 @@ impl<R: BufRead> CsvRowReader<R> {
         let mut cut_at = None;
         self.scanner.quoted.clear();
         loop {
-            if row.is_empty() {
-                self.line = self.scanner.line;
-            } else {
-                length += 1;
-            }
-            let byte = self.text.fill_buf()?.first().copied();
-            self.text.consume(byte.iter().len());
-            let is_complete = match byte {
-                None if self.scanner.state == ScanState::Quoted => Err("a quote is not closed"),
-                _ if length > MAX_ENTRY_BYTES => Err("the row is too large, or a quote is not closed"),
-                _ => self.scanner.scan(byte.unwrap_or(b'\n'), &mut row),
-            };
             let malformed =
-                |problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {}: {problem}", self.line));
-            let is_complete = is_complete.map_err(malformed)?;
+                |line, problem| io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {problem}"));
+            let buffer = self.text.fill_buf()?;
+            let is_at_end = buffer.is_empty();
+            if is_at_end && self.scanner.state == ScanState::Quoted {
+                return Err(malformed(self.line, "a quote is not closed"));
+            }
+            let (mut scanned, mut is_complete) = (0, false);
+            for byte in if is_at_end { b"\n" } else { buffer } {
+                if row.is_empty() {
+                    self.line = self.scanner.line;
+                } else {
+                    length += 1;
+                }
+                if length > MAX_ENTRY_BYTES {
+                    return Err(malformed(self.line, "the row is too large, or a quote is not closed"));
+                }
+                scanned += 1;
+                is_complete = self.scanner.scan(*byte, &mut row).map_err(|problem| malformed(self.line, problem))?;
+                if is_complete {
+                    break;
+                }
+                if cut_at.is_none() && self.scanner.quoted.len() == MAX_FIELDS {
+                    cut_at = Some(row.len());
+                }
+            }
             if let Some(end) = cut_at {
                 self.scanner.quoted.truncate(MAX_FIELDS);
                 row.truncate(end);
                 row.extend(is_complete.then_some(b'\n'));
-            } else if self.scanner.quoted.len() == MAX_FIELDS {
-                cut_at = Some(row.len());
             }
-            if is_complete || byte.is_none() {
+            if is_at_end {
+                return Ok(row);
+            }
+            self.text.consume(scanned);
+            if is_complete {
                 return Ok(row);
             }
         }
