@@ -59,7 +59,7 @@ impl RedriveId {
 
     /// Computes the id under which a letter for `record` is dismissed. It includes the letter's `location` in its
     /// stream, because another letter for that record may have another reason, or come from another consumer.
-    pub(super) fn of_dismissal(record: &Record, location: &str, created: Option<i64>) -> Self {
+    pub(super) fn for_dismissal(record: &Record, location: &str, created: Option<i64>) -> Self {
         let Self(record) = Self::new(record, record.stream(), created);
         let digest = Md5::new().chain_update(record.to_be_bytes()).chain_update(location);
         Self(u128::from_be_bytes(digest.finalize().into()))
@@ -276,7 +276,7 @@ mod tests {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
         let created = Some(1_767_225_600_000);
         let journal = RedriveLog::read(&data.join("redrive-2.log")).unwrap();
-        let dismissal = |number, location| RedriveId::of_dismissal(letter(number).record(), location, created);
+        let dismissal = |number, location| RedriveId::for_dismissal(letter(number).record(), location, created);
         let (dismissed, other) = ("shardId-000000000000:30", "shardId-000000000000:31");
         let table = [("1", dismissed, false, false), ("3", dismissed, true, true), ("3", other, true, false)];
         for (number, location, is_due, was_dismissed) in table {

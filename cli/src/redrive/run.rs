@@ -137,7 +137,7 @@ impl<'a> RedriveRun<'a> {
     async fn redrive(&self, letter: &DeadLetter, location: &str, arrived_at: Option<i64>) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
-        let dismissal = RedriveId::of_dismissal(letter.record(), location, self.stream_created);
+        let dismissal = RedriveId::for_dismissal(letter.record(), location, self.stream_created);
         if self.claim(letter, (id, dismissal), arrived_at) != LetterState::Pending {
             return Ok(());
         }
