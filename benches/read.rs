@@ -22,7 +22,8 @@
 //! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
 //!   or a nack, in `block_on` and with the README's settings;
 //! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
-//!   `in_key_order`, and with `timeout`, which is the README's third program;
+//!   `in_key_order`, and with `timeout`, which is the README's third program. With `--answered`, the calls of these
+//!   four ways wait for another task instead, over a channel;
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
@@ -61,11 +62,12 @@ use kinesis_stream_support::canned::{self, Canned, Process};
 use minicbor::{Decoder, Encoder, data::Type};
 use tokio::{
     runtime,
+    sync::{mpsc, oneshot},
     time::{Duration, timeout},
 };
 
 use self::{
-    calling::Calling,
+    calling::{Calling, Wait},
     cost::{Cost, Result, STREAM, clients, config, print_table},
     floor::{InCbor, members},
     reading::{ack, bare, ending, look, records, subscribed, title, unpaced},
@@ -99,6 +101,9 @@ struct Options {
     /// The endpoint formats each record, and does not copy its pages from a template.
     #[arg(long)]
     formatted: bool,
+    /// The call for each record waits for an answer from another task, and does not wake itself.
+    #[arg(long)]
+    answered: bool,
     /// The threads of the runtime.
     #[arg(long, default_value_t = 2)]
     threads: usize,
@@ -162,7 +167,7 @@ fn main() -> Result<()> {
 
 /// Reads these records in every way, in turns, and prints the costs.
 async fn compare(options: &Options, canned: Canned) -> Result<()> {
-    let setup = Setup::start(canned).await?;
+    let setup = Setup::start(canned, if options.answered { answering_task() } else { Wait::PendingOnce }).await?;
     let ways = &options.only;
     let mut costs = vec![Vec::new(); ways.len()];
     for round in 0..=options.rounds {
@@ -182,6 +187,16 @@ async fn compare(options: &Options, canned: Canned) -> Result<()> {
     Ok(())
 }
 
+fn answering_task() -> Wait {
+    let (requests, mut received) = mpsc::unbounded_channel::<oneshot::Sender<()>>();
+    tokio::spawn(async move {
+        while let Some(request) = received.recv().await {
+            _ = request.send(());
+        }
+    });
+    Wait::Answer(requests)
+}
+
 /// The endpoints and their clients. The connections are open after the first round.
 struct Setup {
     canned: Canned,
@@ -190,27 +205,28 @@ struct Setup {
     in_json: ConnectedKinesisBroker,
     /// The endpoint with the same user records in aggregates.
     aggregated: (Canned, ConnectedKinesisBroker),
+    wait: Wait,
     _processes: [Process; 2],
 }
 
 impl Setup {
-    async fn start(canned: Canned) -> Result<Self> {
+    async fn start(canned: Canned, wait: Wait) -> Result<Self> {
         let aggregated = in_aggregates(canned);
         let processes = [canned.spawn()?, aggregated.spawn()?];
         let (client, broker) = clients(processes[0].endpoint()).await?;
         let in_json = KinesisBroker::from_config(config(processes[0].endpoint())).wire_format(WireFormat::Json);
         let in_json = in_json.connect().await?;
         let aggregated = (aggregated, clients(processes[1].endpoint()).await?.1);
-        Ok(Self { canned, client, broker, in_json, aggregated, _processes: processes })
+        Ok(Self { canned, client, broker, in_json, aggregated, wait, _processes: processes })
     }
 
     async fn measure(&self, way: Way) -> Result<Cost> {
-        let Self { canned, client, broker, in_json, aggregated, .. } = self;
+        let Self { canned, client, broker, in_json, aggregated, wait, .. } = self;
         let all = records(canned);
         let stream = || KinesisStream::reliable(STREAM);
         let as_in_readme = || stream().dead_letter_with(async |_| io::Result::Ok(())).remember_acks();
         let calls =
-            |way| on_main(broker, as_in_readme(), canned, move |subscription| call_each(subscription, all, way));
+            |way| on_main(broker, as_in_readme(), canned, move |subscription| call_each(subscription, all, way, wait));
         let run = async {
             match way {
                 Way::Bare => bare(client, STREAM, canned, Duration::ZERO).await,
@@ -381,10 +397,10 @@ async fn commit(subscription: Subscription, records: u32) -> Result<u32> {
     Ok(committed.try_fold(0, async |read, seen| Ok(read + seen)).await?)
 }
 
-async fn call_each(subscription: Subscription, records: u32, way: Calling) -> Result<u32> {
+async fn call_each(subscription: Subscription, records: u32, way: Calling, wait: &Wait) -> Result<u32> {
     let read = AtomicU32::new(0);
     let deliveries = subscription.take(usize::try_from(records)?);
-    way.call_each(deliveries, |delivery| _ = read.fetch_add(look(delivery.payload()), Relaxed)).await?;
+    way.call_each(deliveries, wait, |delivery| _ = read.fetch_add(look(delivery.payload()), Relaxed)).await?;
     Ok(read.into_inner())
 }
 

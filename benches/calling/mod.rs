@@ -3,6 +3,7 @@
 use std::{future::poll_fn, io, mem, task::Poll, time::Duration};
 
 use kinesis_stream::prelude::*;
+use tokio::sync::{mpsc, oneshot};
 
 /// How many calls run at the same time.
 pub(crate) const CALLS: usize = 32;
@@ -16,15 +17,39 @@ pub(crate) enum Calling {
     Timeout,
 }
 
+/// What a call waits for before it does its work. No real call ends at once.
+pub(crate) enum Wait {
+    /// The call is pending once, and wakes itself.
+    PendingOnce,
+    /// Another task answers the call over a channel, as in the client of a database.
+    #[allow(dead_code, clippy::allow_attributes, reason = "`instructions` has no second task")]
+    Answer(mpsc::UnboundedSender<oneshot::Sender<()>>),
+}
+
+impl Wait {
+    async fn pass(&self) -> io::Result<()> {
+        match self {
+            Self::PendingOnce => be_pending_once().await,
+            Self::Answer(requests) => {
+                let (request, answer) = oneshot::channel();
+                requests.send(request).map_err(io::Error::other)?;
+                answer.await.map_err(io::Error::other)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Calling {
-    /// Makes a call for each delivery, which is pending once and then does the `work`. No real call ends at once.
+    /// Makes a call for each delivery, which waits and then does the `work`.
     pub(crate) async fn call_each(
         self,
         deliveries: impl Stream<Item = Result<Delivery, KinesisError>> + Send,
+        wait: &Wait,
         work: impl Fn(&Delivery) + Send + Sync,
     ) -> Result<(), KinesisError> {
         let call = async |delivery: &Delivery| {
-            be_pending_once().await;
+            wait.pass().await?;
             work(delivery);
             io::Result::Ok(())
         };

@@ -7,7 +7,7 @@ use kinesis_stream::{SinkClaim, prelude::*};
 use tokio::task::yield_now;
 
 use crate::{
-    calling::{CALLS, Calling},
+    calling::{CALLS, Calling, Wait},
     work::{
         reading::kinesis,
         setup::{Setup, rest, unpaced},
@@ -80,7 +80,9 @@ impl Shaped {
 
     /// Makes a call for each of this many records.
     pub(crate) fn call_each(&mut self, records: usize, way: Calling) {
-        let called = way.call_each((&mut self.records).take(records), |record| _ = black_box(record.payload().len()));
+        let called = way.call_each((&mut self.records).take(records), &Wait::PendingOnce, |record| {
+            _ = black_box(record.payload().len())
+        });
         self.setup.run(called).expect("no error");
     }
 
