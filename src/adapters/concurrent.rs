@@ -1,7 +1,7 @@
 //! Runs a future for each delivery: up to `n` concurrently, and one at a time per key.
 //!
 //! [`KeyedExecutor`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in
-//! [`key_order`], and then for one of the [`slots`]. [`buffer_by`] turns the results into a stream.
+//! [`key_order`], then for one of the [`slots`], and is then [`running`]. [`buffer_by`] turns the results into a stream.
 //!
 //! The decision logic is pure: [`key_queues`] decides which delivery may start, [`slot_turns`] which waiting shard gets
 //! the next slot, and [`prefetch`] how many items a step keeps waiting.
@@ -13,6 +13,7 @@ mod key_wait_limit;
 pub(super) mod prefetch;
 mod probed_keys;
 mod reserved_slot;
+mod running;
 mod slot_queue;
 mod slot_turns;
 mod slots;
@@ -21,12 +22,10 @@ pub(super) mod waiting;
 use std::{
     future::poll_fn,
     mem,
-    pin::Pin,
     task::{Context, Poll, ready},
 };
 
-use futures::{FutureExt, Stream, StreamExt, stream::FuturesUnordered};
-use pin_project::pin_project;
+use futures::{FutureExt, Stream};
 use tokio::{
     task::unconstrained,
     time::{Duration, Instant},
@@ -35,6 +34,7 @@ use tokio::{
 use self::{
     key_order::{KeyOrder, QueueBy, SplitPartsState},
     probed_keys::ProbedKeys,
+    running::RunningFutures,
     slot_queue::ItemKind,
     slots::{ShardIndex, Slots, SourceDemand, TimeoutKind},
     waiting::{BusyQueue, KeyWaiter, SlotWaiter, StartKind},
@@ -59,7 +59,7 @@ impl<T, Fut, F: FnMut(Delivery<T>, Option<Box<StepRetryState>>) -> Fut> MakeFutu
 
 /// Runs the futures of one step, and queues the deliveries that cannot start yet.
 pub(super) struct KeyedExecutor<T, Fut> {
-    running: FuturesUnordered<TrackedFuture<Fut>>,
+    running: RunningFutures<Fut, Occupied>,
     pub(super) keys: KeyOrder<T>,
     probed: ProbedKeys<T>,
     slots: Slots<SlotWaiter<T>>,
@@ -94,25 +94,12 @@ pub(super) struct RetryBacklog {
     pub(super) has_timed_out: bool,
 }
 
-/// A running future, with the key queue and the shard that it occupies until it finishes.
-#[pin_project]
-struct TrackedFuture<Fut> {
-    #[pin]
-    future: Fut,
-    busy_queue: BusyQueue,
+/// What a running future occupies until it finishes.
+struct Occupied {
+    queue: BusyQueue,
     shard: ShardIndex,
-    // Declared last so that the read stays open while the future is dropped, which may nack the record.
+    /// Keeps the read open also while the future is dropped, which may nack the record.
     _open_read: Option<OpenReadGuard>,
-}
-
-impl<Fut: Future> Future for TrackedFuture<Fut> {
-    type Output = (FinishedOutput<Fut>, ShardIndex);
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        let result = ready!(this.future.poll(cx));
-        Poll::Ready(((result, this.busy_queue.take()), *this.shard))
-    }
 }
 
 impl<T, Fut> KeyedExecutor<T, Fut> {
@@ -124,7 +111,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         let mut keys = KeyOrder::new(queue_by);
         keys.reorder_detector.is_last_step = role == StepRole::Handle;
         Self {
-            running: FuturesUnordered::new(),
+            running: RunningFutures::new(n),
             keys,
             probed: ProbedKeys::new(),
             slots: Slots::new(n.max(1), input.stopped_shards().clone()),
@@ -234,7 +221,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
         let open_read = OpenReadGuard::for_shard(delivery.handle());
         let future = f(delivery, Some(Box::new(retry_state)));
-        self.running.push(TrackedFuture { future, busy_queue: slot.queue, shard: slot.shard, _open_read: open_read });
+        self.running.push(future, Occupied { queue: slot.queue, shard: slot.shard, _open_read: open_read });
     }
 
     /// Releases the held slot and the key queue of a delivery that will not be restarted in that slot.
@@ -368,16 +355,16 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         if input_goes_first || *pending == Some(self.running.len()) {
             return Poll::Pending;
         }
-        if let Poll::Ready(Some((finished, shard))) =
-            poll_scope::with_cleared_scope(|| self.running.poll_next_unpin(cx))
+        if let Poll::Ready((output, Occupied { queue, shard, .. })) =
+            poll_scope::with_cleared_scope(|| self.running.poll_finished(cx))
         {
             self.slots.release(shard);
-            if let Some(tracked) = &finished.1
+            if let Some(tracked) = &queue
                 && self.probed.has_waiting_probe(tracked.queue_id)
             {
                 self.resume_probed_key(tracked.queue_id);
             }
-            return Poll::Ready(finished);
+            return Poll::Ready((output, queue));
         }
         *pending = Some(self.running.len());
         Poll::Pending
@@ -594,8 +581,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// Returns whether a future for a record of this key queue is running.
     #[cold]
     fn is_running(&self, queue: u64) -> bool {
-        let mut running = Pin::new(&self.running).iter_pin_ref();
-        running.any(|future| future.busy_queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
+        self.running.tags().any(|occupied| occupied.queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
     }
 
     /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A
@@ -702,7 +688,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         };
         let open_read = OpenReadGuard::for_shard(delivery.handle());
         self.slots.acquire(shard, delivery.handle().key().record_id);
-        self.running.push(TrackedFuture { future: f(delivery, retry_state), busy_queue, shard, _open_read: open_read });
+        self.running.push(f(delivery, retry_state), Occupied { queue: busy_queue, shard, _open_read: open_read });
     }
 
     /// Routes a new delivery from the input: dispatches it if it has no key or its key is free, and otherwise adds it
