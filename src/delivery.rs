@@ -9,7 +9,7 @@
 //! - `record`: [`Delivery`], a record with its payload.
 //! - `acker`: [`Acker`], which settles one record or one part of a record, and defines the effect of a drop.
 //! - `delivered_record`: the path of an ack or a nack to the shard. `part_outcomes` and `part_stages` hold the state
-//!   that the parts of a split record share.
+//!   that the parts of a split record share, and `record_box` reuses its allocation.
 //! - `exemption`: whether a failed attempt counts. [`probe`]: an acknowledged record that tests the sink again.
 //! - [`step`]: the interface for adapters and sinks, which access a delivery's shard through `shard_handle`.
 //! - `ack_set`: [`AckSet`], which combines many ackers without keeping their records.
@@ -35,6 +35,7 @@ mod part_stages;
 mod positions;
 pub(crate) mod probe;
 mod record;
+mod record_box;
 pub(crate) mod relayed;
 mod shard_handle;
 pub(crate) mod step;

@@ -19,6 +19,7 @@ use crate::{
         delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
         lease_handle::LeaseToken,
         part_stages::PartRank,
+        record_box::RecordBox,
         shard_handle::ShardHandle,
     },
     error::KinesisError,
@@ -26,9 +27,10 @@ use crate::{
         failures::nack::{Disposition, Nack},
         progress::stage::ResequenceStage,
         queues::due_drops::{DueDrop, HeldDelivery},
+        shard::PendingCommit,
     },
     types::commit::Commit,
-    util::mutex::lock,
+    util::{mutex::lock, yielding::yield_outside_of_tasks},
 };
 
 /// A handle for settling one delivery, without its payload.
@@ -37,7 +39,7 @@ use crate::{
 /// its delivery.
 #[must_use = "dropping an acker gives its record back; commit or ack it"]
 pub struct Acker {
-    pub(super) delivered: Box<DeliveredRecord>,
+    pub(super) delivered: RecordBox,
 }
 
 /// The state of a delivery's record when the delivery reaches a resequencer.
@@ -71,7 +73,7 @@ impl Acker {
         };
         let part = |rank| {
             let record = DeliveryUnit::Part(Arc::clone(&split), rank);
-            let mut delivered = Box::new(DeliveredRecord::new(split.whole.handle.clone(), record, attempts));
+            let mut delivered = RecordBox::new(|| DeliveredRecord::new(split.whole.handle.clone(), record, attempts));
             delivered.is_redelivery = is_redelivery;
             delivered.is_shuffled = is_shuffled;
             delivered.delivered_at = delivered_at;
@@ -149,9 +151,14 @@ impl Acker {
             shard.commit_settled(&[record_id])
         } else {
             self.delivered.on_ack();
-            let pending = shard.commit(&[record_id]);
+            let (pending, request) = shard.commit(record_id);
             self.delivered.mark_settled();
             drop(self);
+            if matches!(pending, PendingCommit::Waiting { .. }) {
+                // A renewer on another thread would start at once, and store a burst of commits in many small writes.
+                yield_outside_of_tasks().await;
+            }
+            drop(request);
             pending
         };
         pending.wait(&shard).await
@@ -228,7 +235,7 @@ impl Acker {
         if let Some(settlement) = self.delivered.settlement.take() {
             settlement.mark_settled();
         }
-        let held = Box::new(DroppedBeforeSink(Some(Self { delivered: Box::new(self.delivered.take()) })));
+        let held = Box::new(DroppedBeforeSink(Some(Self { delivered: RecordBox::new(|| self.delivered.take()) })));
         let at = Instant::now() + DROP_CONFIRMATION_DELAY + DROP_GROUP_PERIOD;
         self.delivered.handle.state.context.confirm_drop_at(at, DueDrop::Held(held));
     }
@@ -311,8 +318,9 @@ impl Drop for Acker {
             // The panic message is not available yet, so defer the nack to `OwningCall`, which catches the panic.
             (true, DropContext::CatchingPanic | DropContext::NacksDeferred) => {
                 DROP_CONTEXT.set(DropContext::NacksDeferred);
-                DEFERRED_ACKERS
-                    .with_borrow_mut(|dropped| dropped.push(Self { delivered: Box::new(self.delivered.take()) }));
+                DEFERRED_ACKERS.with_borrow_mut(|dropped| {
+                    dropped.push(Self { delivered: RecordBox::new(|| self.delivered.take()) });
+                });
             }
             (true, DropContext::None | DropContext::Cancelling) => self.nack_dropped(true),
             (false, DropContext::Cancelling) => {

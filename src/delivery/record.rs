@@ -19,6 +19,7 @@ use crate::{
         lease_handle::LeaseToken,
         part_stages::PartRank,
         probe::Probe,
+        record_box::RecordBox,
         shard_handle::ShardHandle,
     },
     error::KinesisError,
@@ -114,7 +115,7 @@ impl Delivery {
         attempts: u32,
     ) -> Self {
         let handle = ShardHandle { state: shard, record_id, epoch };
-        let mut delivered = Box::new(DeliveredRecord::new(handle, DeliveryUnit::Whole(record), attempts));
+        let mut delivered = RecordBox::new(|| DeliveredRecord::new(handle, DeliveryUnit::Whole(record), attempts));
         delivered.open_verdict();
         Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
     }
@@ -138,7 +139,7 @@ impl Delivery {
     /// Creates the delivery of an acknowledged record that tests a function (B3). It counts as the second attempt.
     pub(crate) fn from_probe(shard: Arc<Shard>, lease: ProbeLease, record: RetainedRecord, probe: Arc<Probe>) -> Self {
         let handle = ShardHandle { state: shard, record_id: lease.record_id, epoch: lease.epoch };
-        let mut delivered = Box::new(DeliveredRecord::new(handle, DeliveryUnit::Whole(record), 2));
+        let mut delivered = RecordBox::new(|| DeliveredRecord::new(handle, DeliveryUnit::Whole(record), 2));
         (delivered.is_redelivery, delivered.probe) = (true, Some(probe));
         Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
     }

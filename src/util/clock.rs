@@ -15,19 +15,22 @@ const SUSPENSION_THRESHOLD: Duration = Duration::from_secs(1);
 /// Returns the milliseconds since the Unix epoch according to this host's clock, which may be wrong.
 #[expect(clippy::disallowed_methods, reason = "the one place that reads wall time")]
 pub(crate) fn unix_millis() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Avoid the 128-bit division in `as_millis`, because this runs once per delivery.
-    i64::try_from(since.as_secs())
-        .map_or(i64::MAX, |seconds| seconds.saturating_mul(1_000).saturating_add(i64::from(since.subsec_millis())))
+    to_unix_millis(SystemTime::now()).max(0)
 }
 
 /// Converts `time` to milliseconds since the Unix epoch, discarding any fraction of a millisecond.
 pub(crate) fn to_unix_millis(time: SystemTime) -> i64 {
-    let millis = |distance: Duration| i64::try_from(distance.as_millis()).unwrap_or(i64::MAX);
     match time.duration_since(UNIX_EPOCH) {
-        Ok(since) => millis(since),
-        Err(before) => -millis(before.duration()),
+        Ok(since) => to_millis(since),
+        Err(before) => -to_millis(before.duration()),
     }
+}
+
+#[inline]
+fn to_millis(duration: Duration) -> i64 {
+    // Avoid the 128-bit division in `as_millis`, because this runs once per delivery.
+    let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
+    seconds.saturating_mul(1_000).saturating_add(i64::from(duration.subsec_millis()))
 }
 
 /// A simultaneous reading of the monotonic clock and the wall clock, used to detect that the host was suspended.
@@ -46,6 +49,7 @@ impl DualInstant {
     }
 
     /// Pairs `monotonic`, which the caller has just read, with the current wall time.
+    #[inline]
     pub(crate) fn at(monotonic: Instant) -> Self {
         Self { monotonic, wall_millis: wall_millis(monotonic) }
     }
@@ -77,9 +81,19 @@ impl DualInstant {
     }
 }
 
-/// Returns the wall time in milliseconds since the Unix epoch. Only the test version uses the monotonic time, from
-/// which it simulates wall time.
-#[cfg(not(test))]
+/// Returns the wall time in milliseconds since the Unix epoch, which may lag by a tick of the kernel: at most 10 ms.
+/// Each delivery reads it, and the precise clock takes four times as long.
+///
+/// Only the test version uses the monotonic time, from which it simulates wall time.
+#[cfg(all(not(test), target_os = "linux"))]
+#[inline]
+pub(crate) fn wall_millis(_monotonic: Instant) -> i64 {
+    use rustix::time::{ClockId, clock_gettime};
+
+    clock_gettime(ClockId::RealtimeCoarse).try_into().map_or(0, to_millis)
+}
+
+#[cfg(all(not(test), not(target_os = "linux")))]
 pub(crate) fn wall_millis(_monotonic: Instant) -> i64 {
     unix_millis()
 }

@@ -6,7 +6,8 @@ use std::{
 };
 
 use tokio::{
-    task::yield_now,
+    runtime::{Handle, RuntimeFlavor},
+    task::{self, yield_now},
     time::{Duration, Instant},
 };
 
@@ -19,6 +20,16 @@ pub(crate) const MAX_BUSY_TIME: Duration = Duration::from_millis(10);
 /// would first poll the task up to 61 more times.
 pub(crate) fn wake_after_others(cx: &mut Context<'_>) {
     _ = pin!(yield_now()).poll(cx);
+}
+
+/// Lets the other futures of a combinator go first, if the caller is in `block_on` of a multi-threaded runtime, like the
+/// body of `main`. A task that is woken from there starts on another thread immediately. Anywhere else, it starts only
+/// once the caller is pending.
+pub(crate) async fn yield_outside_of_tasks() {
+    let is_multi_threaded = || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if task::try_id().is_none() && is_multi_threaded() {
+        yield_now().await;
+    }
 }
 
 /// Makes a busy loop return `Pending` periodically.

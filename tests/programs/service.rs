@@ -44,6 +44,11 @@ pub(crate) fn broker(client: SharedHttpClient, leases: impl LeaseStore) -> Kines
 
 /// Connects to so many shards, each with this backlog.
 pub(crate) async fn with_backlog(shards: usize, backlog: usize) -> ConnectedKinesisBroker {
+    broker(self::backlog(shards, backlog), MemoryLeaseStore::new()).connect().await.unwrap()
+}
+
+/// Serves so many shards, each with this backlog.
+pub(crate) fn backlog(shards: usize, backlog: usize) -> SharedHttpClient {
     let stream = TimedStream {
         shards: vec![ShardLoad { backlog, per_second: 0 }; shards],
         record_bytes: 16,
@@ -51,7 +56,7 @@ pub(crate) async fn with_backlog(shards: usize, backlog: usize) -> ConnectedKine
         round_trip: Duration::from_millis(10),
         throttles: StrayThrottles::Percent(0),
     };
-    broker(stream.start(), MemoryLeaseStore::new()).connect().await.unwrap()
+    stream.start()
 }
 
 /// The status and the body.

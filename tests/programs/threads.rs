@@ -1,4 +1,5 @@
-//! Programs that compute on a runtime of one thread. They count turns, because the clock has to be the real one.
+//! Programs that compute, or depend on the threads of their runtime. They count turns and compare checkpoints, because
+//! the clock has to be the real one.
 
 use std::{
     io,
@@ -8,12 +9,16 @@ use std::{
     },
 };
 
-use kinesis_stream::prelude::*;
-use tokio::{task::yield_now, time::sleep};
+use futures::stream::FuturesUnordered;
+use kinesis_stream::{Checkpoint, LeaseStore, MemoryLeaseStore, prelude::*};
+use tokio::{
+    task::yield_now,
+    time::{Duration, sleep, timeout},
+};
 
 use crate::{
     millis,
-    service::{job, with_backlog},
+    service::{backlog, broker, job, live, with_backlog},
 };
 
 #[expect(clippy::disallowed_methods, reason = "the thread has to be blocked")]
@@ -62,4 +67,50 @@ async fn a_loop_that_awaits_one_record_and_drains_the_rest_lets_other_tasks_run(
         }
     }
     assert!(seen.first() < seen.last(), "{seen:?}");
+}
+
+/// Takes 20 records from a subscription that stores a checkpoint only for a commit. Also returns the checkpoint after
+/// the last of them.
+async fn records_to_commit(leases: &MemoryLeaseStore) -> (Subscription, Vec<Delivery>, Checkpoint) {
+    let hour = Duration::from_hours(1);
+    let stream = live().lease_ttl(hour).renew_interval(hour / 4).checkpoint_interval(hour / 4);
+    let broker = broker(backlog(1, 20), leases.clone()).connect().await.unwrap();
+    let mut subscription = broker.subscribe(stream).await.unwrap();
+    let records: Vec<_> = subscription.by_ref().take(20).try_collect().await.unwrap();
+    let last = Checkpoint::After(records[19].extended_sequence_number());
+    (subscription, records, last)
+}
+
+async fn stored(leases: &MemoryLeaseStore) -> Checkpoint {
+    leases.leases("default", "quakes").await.unwrap().remove(0).checkpoint.unwrap()
+}
+
+// A4
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_commits_in_main_share_the_first_write() {
+    let leases = MemoryLeaseStore::new();
+    let (_subscription, records, last) = records_to_commit(&leases).await;
+    let commit = async |record: Delivery| {
+        compute(2);
+        assert_eq!(record.commit().await.unwrap(), Commit::Stored);
+        stored(&leases).await
+    };
+    let seen: Vec<_> = records.into_iter().map(commit).collect::<FuturesUnordered<_>>().collect().await;
+    assert_eq!(seen, vec![last; 20]);
+}
+
+// A1
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_in_main_that_is_dropped_after_its_first_poll_is_stored() {
+    let leases = MemoryLeaseStore::new();
+    let (_subscription, records, last) = records_to_commit(&leases).await;
+    for record in records {
+        drop(record.commit().now_or_never());
+    }
+    let is_stored = async {
+        while stored(&leases).await != last {
+            sleep(millis(5)).await;
+        }
+    };
+    timeout(Duration::from_mins(1), is_stored).await.unwrap();
 }

@@ -134,6 +134,7 @@ impl Tracker {
     /// Settles an open record, even if it is waiting for a redelivery. Records may be settled in any order.
     ///
     /// Returns `false` if the id is stale or the record is already settled.
+    #[inline]
     pub(crate) fn settle(&mut self, record_id: RecordId) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
         let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
@@ -154,6 +155,7 @@ impl Tracker {
 
     /// Removes the settled entries at the front of the queue, and advances the watermark over them. The watermark is
     /// the end of the settled prefix, up to which a checkpoint may be stored.
+    #[inline]
     fn advance_watermark(&mut self) {
         while let Some(TrackedRecord { last_offset, number, .. }) =
             self.entries.pop_front_if(|entry| entry.is_settled())

@@ -90,9 +90,32 @@ pub(super) struct SettleResult {
 pub(crate) enum PendingCommit {
     /// The result is already known.
     Done(Commit),
-    /// A checkpoint that covers every record below `end_offset` was requested from the renewer. `failures` is the count
-    /// of failed writes at the time of the request.
+    /// The commit waits for a checkpoint that covers every record below `end_offset`. `failures` is the count of failed
+    /// writes when it began.
     Waiting { progress: Watched<StoredProgress>, end_offset: u64, failures: u32 },
+}
+
+/// Requests an immediate checkpoint at the shard's watermark when it is dropped, so also if its commit is cancelled.
+#[must_use]
+pub(crate) struct CheckpointRequest<'a> {
+    shard: &'a Shard,
+    generation: u64,
+}
+
+impl Drop for CheckpointRequest<'_> {
+    fn drop(&mut self) {
+        if self.shard.with_lock(|inner| inner.request_checkpoint(self.generation)) {
+            self.shard.context.wakeups.wake_renewer(&self.shard.id);
+        }
+    }
+}
+
+impl ShardInner {
+    /// Requests a checkpoint at the watermark of `generation`. Returns whether that goes beyond all earlier requests.
+    fn request_checkpoint(&mut self, generation: u64) -> bool {
+        let Some(end_offset) = self.tracker.watermark().map(|watermark| watermark.end_offset) else { return false };
+        self.current_term(generation).is_some_and(|term| term.request_checkpoint(end_offset))
+    }
 }
 
 impl Shard {
@@ -202,28 +225,30 @@ impl Shard {
         }
     }
 
-    /// Acknowledges records, and requests an immediate checkpoint that covers them.
-    pub(crate) fn commit(&self, record_ids: &[RecordId]) -> PendingCommit {
-        self.settle_as(record_ids, true, |inner, settled| {
+    /// Acknowledges a record. Its checkpoint is requested when the returned guard is dropped.
+    pub(crate) fn commit(&self, record_id: RecordId) -> (PendingCommit, CheckpointRequest<'_>) {
+        let record_ids = &[record_id];
+        let pending = self.settle_as(record_ids, true, |inner, settled| {
             self.record_acks(inner, record_ids, settled.count);
             if settled.any_stale {
                 PendingCommit::Done(Commit::Superseded)
             } else {
-                PendingCommit::request(inner, record_ids)
+                PendingCommit::new(inner, record_ids)
             }
-        })
+        });
+        (pending, CheckpointRequest { shard: self, generation: record_id.generation() })
     }
 
     /// Requests an immediate checkpoint that covers these records as far as they are settled. Unlike
     /// [`commit`](Self::commit), this does not settle them.
     pub(crate) fn commit_settled(&self, record_ids: &[RecordId]) -> PendingCommit {
         self.with_lock_and_wake(|inner| {
-            let is_current = |record_id: &RecordId| record_id.generation() == inner.tracker.generation();
-            if record_ids.iter().all(is_current) {
-                PendingCommit::request(inner, record_ids)
-            } else {
-                PendingCommit::Done(Commit::Superseded)
+            let generation = inner.tracker.generation();
+            if record_ids.iter().any(|record_id| record_id.generation() != generation) {
+                return PendingCommit::Done(Commit::Superseded);
             }
+            inner.request_checkpoint(generation);
+            PendingCommit::new(inner, record_ids)
         })
     }
 
@@ -275,14 +300,13 @@ impl Shard {
 }
 
 impl PendingCommit {
-    /// Requests a checkpoint at the current watermark from the renewer.
+    /// Returns the state of a commit of settled records. The caller has to request the checkpoint.
     ///
     /// The commit is `Deferred` if the watermark does not cover all of `record_ids`, as when an earlier record is still
     /// unsettled. It is `Superseded` if the lease is not held. Otherwise the result waits for the checkpoint write.
-    fn request(inner: &mut ShardInner, record_ids: &[RecordId]) -> Self {
-        let Some(term) = &mut inner.term else { return Self::Done(Commit::Superseded) };
+    fn new(inner: &ShardInner, record_ids: &[RecordId]) -> Self {
+        let Some(term) = &inner.term else { return Self::Done(Commit::Superseded) };
         let Some(watermark) = inner.tracker.watermark() else { return Self::Done(Commit::Deferred) };
-        term.request_checkpoint(watermark.end_offset);
         if !record_ids.iter().all(|record_id| inner.tracker.covers(*record_id)) {
             return Self::Done(Commit::Deferred);
         }

@@ -228,6 +228,7 @@ impl Shard {
     /// the renewer is woken to renew it immediately.
     ///
     /// `now` must be a fresh clock reading, because it is compared with the wall clock.
+    #[inline]
     pub(super) fn check_host_suspension(&self, inner: &mut ShardInner, now: Instant) {
         let Some(term) = &mut inner.term else { return };
         if term.check_host_suspension(DualInstant::at(now)) {

@@ -456,8 +456,10 @@ impl LeaseTerm {
     }
 
     /// Requests an immediate checkpoint that covers every record below `end_offset`.
-    pub(crate) fn request_checkpoint(&mut self, end_offset: u64) {
-        self.checkpointer.request_checkpoint(end_offset);
+    ///
+    /// Returns whether that goes beyond all earlier requests.
+    pub(crate) fn request_checkpoint(&mut self, end_offset: u64) -> bool {
+        self.checkpointer.request_checkpoint(end_offset)
     }
 
     /// Records that no record arrived between the last record read and `until`, in Unix milliseconds (R14).
@@ -567,6 +569,7 @@ impl LeaseTerm {
     /// Returns whether the renewer has to act immediately, rather than in its next round. That is the case if the shard
     /// has ended and is fully settled, if a drain has nothing left in flight, or if a commit or the start of reading
     /// waits for a write.
+    #[inline]
     pub(crate) fn is_urgent(&self, tracker: &Tracker) -> bool {
         self.is_drained(tracker)
             || self.leave_at.is_some() && tracker.in_flight_count() == 0

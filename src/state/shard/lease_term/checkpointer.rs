@@ -144,8 +144,10 @@ impl Checkpointer {
     }
 
     /// Requests an immediate checkpoint that covers every record below `end_offset`.
-    pub(super) fn request_checkpoint(&mut self, end_offset: u64) {
+    pub(super) fn request_checkpoint(&mut self, end_offset: u64) -> bool {
+        let is_new = end_offset > self.requested_offset;
         self.requested_offset = self.requested_offset.max(end_offset);
+        is_new
     }
 
     /// Returns the offset below which the stored checkpoint covers every record.

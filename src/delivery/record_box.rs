@@ -1,0 +1,64 @@
+//! A box for a [`DeliveredRecord`] that reuses the allocation of an earlier one.
+//!
+//! A batch or a split record allocates hundreds of boxes and then frees them all. glibc's allocator caches only seven
+//! blocks of a size, so each of the others would take its slow path.
+
+use std::{
+    cell::RefCell,
+    ops::{Deref, DerefMut},
+};
+
+use super::delivered_record::DeliveredRecord;
+
+/// The most allocations that a thread keeps: one page at the default `read_limit`, or about 300 KB.
+const MAX_SPARES: usize = 1_000;
+
+type Allocation = Box<Option<DeliveredRecord>>;
+
+thread_local! {
+    static SPARES: RefCell<Vec<Allocation>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Both the outer and the inner `Option` are `Some` until the box is dropped.
+pub(super) struct RecordBox(Option<Allocation>);
+
+impl RecordBox {
+    /// Takes a function, so that the compiler can build the record in place.
+    #[inline]
+    pub(super) fn new(record: impl FnOnce() -> DeliveredRecord) -> Self {
+        // `SPARES` may be gone already if the destructor of another thread-local drops a delivery.
+        let mut allocation = SPARES.try_with(|spares| spares.borrow_mut().pop()).ok().flatten().unwrap_or_default();
+        allocation.get_or_insert_with(record);
+        Self(Some(allocation))
+    }
+}
+
+impl Deref for RecordBox {
+    type Target = DeliveredRecord;
+
+    #[inline]
+    fn deref(&self) -> &DeliveredRecord {
+        self.0.as_deref().and_then(Option::as_ref).expect("only a drop empties the box")
+    }
+}
+
+impl DerefMut for RecordBox {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut DeliveredRecord {
+        self.0.as_deref_mut().and_then(Option::as_mut).expect("only a drop empties the box")
+    }
+}
+
+impl Drop for RecordBox {
+    fn drop(&mut self) {
+        let Some(mut allocation) = self.0.take() else { return };
+        // Drop the record before `SPARES` is borrowed. It may wake a task, and so drop other deliveries.
+        *allocation = None;
+        _ = SPARES.try_with(|spares| {
+            let mut spares = spares.borrow_mut();
+            if spares.len() < MAX_SPARES {
+                spares.push(allocation);
+            }
+        });
+    }
+}
