@@ -1,6 +1,6 @@
 //! Escapes text so that it cannot control the terminal. Does no I/O.
 
-use std::{fmt::Write, io};
+use std::{borrow::Cow, fmt::Write, io};
 
 use serde_json::ser::Formatter;
 
@@ -12,18 +12,28 @@ fn needs_escape(ch: char) -> bool {
     ch.is_control() || is_bidi || is_hidden || matches!(ch, '\u{2028}' | '\u{2029}')
 }
 
-/// Copies `text`, and calls `escape` to write a replacement for each character that [`needs_escape`] flags.
-fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for ch in text.chars() {
-        if needs_escape(ch) { escape(&mut escaped, ch) } else { escaped.push(ch) }
+/// Calls `escape` to write a replacement for each character of `text` that [`needs_escape`] flags.
+fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> Cow<'_, str> {
+    let mut escaped = String::new();
+    let (mut copied, mut checked) = (0, 0);
+    // Decoding only the other characters makes this several times as fast for most text.
+    while let Some(printable_ascii) = text.as_bytes()[checked..].iter().position(|byte| !matches!(byte, b' '..=b'~'))
+        && let start = checked + printable_ascii
+        && let Some(ch) = text[start..].chars().next()
+    {
+        checked = start + ch.len_utf8();
+        if needs_escape(ch) {
+            escaped.push_str(&text[copied..start]);
+            escape(&mut escaped, ch);
+            copied = checked;
+        }
     }
-    escaped
+    if copied == 0 { Cow::Borrowed(text) } else { Cow::Owned(escaped + &text[copied..]) }
 }
 
 /// Escapes `text` for output on a single line, with sequences such as `\n` and `\u{202e}`.
 pub(crate) fn line(text: &str) -> String {
-    escape_with(text, |escaped, ch| escaped.extend(ch.escape_default()))
+    escape_with(text, |escaped, ch| escaped.extend(ch.escape_default())).into_owned()
 }
 
 /// Like [`line`], but keeps line feeds and tabs.
@@ -32,6 +42,7 @@ pub(crate) fn lines(text: &str) -> String {
         '\n' | '\t' => escaped.push(ch),
         _ => escaped.extend(ch.escape_default()),
     })
+    .into_owned()
 }
 
 /// Formats compact JSON, and escapes its strings with sequences such as `\u202e`, without changing their values.
@@ -57,6 +68,8 @@ mod tests {
             ("a\u{1b}[2Jb\n", r"a\u{1b}[2Jb\n"),
             ("\u{9b}1m\u{7f}\r\t", r"\u{9b}1m\u{7f}\r\t"),
             ("\u{202e}\u{2066}\u{61c}\u{200f}\u{2028}", r"\u{202e}\u{2066}\u{61c}\u{200f}\u{2028}"),
+            ("", ""),
+            ("é\0é~\u{7f} é", r"é\u{0}é~\u{7f} é"),
             ("é \"שלום\" 👩\u{200d}🎨 \\", "é \"שלום\" 👩\u{200d}🎨 \\"),
         ];
         for (text, expected) in table {

@@ -1,57 +1,79 @@
 //! The JSON form of a record. `tail --json` writes it, and `put` reads it back without loss.
 
-use std::{collections::BTreeMap, fmt};
+use std::{borrow::Cow, collections::BTreeMap, fmt};
 
 use aws_smithy_types::base64;
-use kinesis_stream::{Outgoing, Record};
+use kinesis_stream::{ExtendedSequenceNumber, Outgoing, Record, ShardId};
 use serde::{
-    Deserialize, Deserializer as _,
+    Deserialize, Deserializer as _, Serialize, Serializer,
     de::{IgnoredAny, MapAccess, Visitor},
 };
-use serde_json::{Map, Value, json, value::RawValue};
+use serde_json::value::RawValue;
 
 use crate::{output, stream_client::MAX_RECORD_BYTES};
 
 /// The most headers that the library publishes with a record.
 const MAX_HEADERS: usize = 1_024;
 
-/// Converts a record to JSON, with its payload as stored.
-///
-/// The `headers` object is convenient for people and `jq`. `header_list` is the lossless form, which keeps order,
-/// duplicate names and binary values.
-pub(crate) fn write(record: &Record) -> Value {
-    let headers = record.headers().iter();
-    let headers: Map<_, _> =
-        headers.map(|(name, value)| (name.to_owned(), String::from_utf8_lossy(value).into())).collect();
-    let mut object = json!({
-        "arrived_at": record.arrived_at().and_then(output::format_system_time),
-        "shard": record.shard(),
-        "sequence_number": record.extended_sequence_number().to_string(),
-        "partition_key": record.partition_key(),
-        "headers": headers,
-    });
-    if !record.headers().is_empty() {
-        let exact = |(name, value): (&str, &kinesis_stream::Bytes)| with_bytes(json!({ "name": name }), "value", value);
-        object["header_list"] = record.headers().iter().map(exact).collect();
-    }
-    if let Some(hash) = record.explicit_hash_key() {
-        object["explicit_hash_key"] = hash.into();
-    }
-    with_bytes(object, "payload", record.payload())
+/// A record in JSON, with its payload as stored.
+#[derive(Serialize)]
+pub(crate) struct JsonRecord<'a> {
+    arrived_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    explicit_hash_key: Option<&'a str>,
+    /// The lossless form of the headers, which keeps order, duplicate names and binary values.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    header_list: Vec<ListedHeader<'a>>,
+    /// The form that is convenient for people and `jq`.
+    headers: BTreeMap<&'a str, Cow<'a, str>>,
+    partition_key: Option<&'a str>,
+    #[serde(flatten)]
+    payload: BytesField<'a>,
+    sequence_number: ExtendedSequenceNumber,
+    shard: &'a ShardId,
 }
 
-/// Adds `bytes` to a JSON object: as the field `name` if they are valid UTF-8, and otherwise in Base64 as
-/// `{name}_base64`.
-pub(crate) fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
-    match str::from_utf8(bytes) {
-        Ok(text) => object[name] = text.into(),
-        Err(_) => object[format!("{name}_base64")] = base64::encode(bytes).into(),
-    }
-    object
+#[derive(Serialize)]
+struct ListedHeader<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    value: BytesField<'a>,
 }
 
-/// Returns whether `text` is a record from `tail --json`, which has all the fields that [`write`] always writes. A dead
-/// letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of an
+impl<'a> From<&'a Record> for JsonRecord<'a> {
+    fn from(record: &'a Record) -> Self {
+        let headers = || record.headers().iter();
+        Self {
+            arrived_at: record.arrived_at().and_then(output::format_system_time),
+            explicit_hash_key: record.explicit_hash_key(),
+            header_list: headers()
+                .map(|(name, value)| ListedHeader { name, value: BytesField("value", value) })
+                .collect(),
+            headers: headers().map(|(name, value)| (name, String::from_utf8_lossy(value))).collect(),
+            partition_key: record.partition_key(),
+            payload: BytesField("payload", record.payload()),
+            sequence_number: record.extended_sequence_number(),
+            shard: record.shard(),
+        }
+    }
+}
+
+/// A name and some bytes, to flatten into a JSON object. They become the field `name` if they are valid UTF-8, and
+/// otherwise Base64 in `{name}_base64`.
+pub(crate) struct BytesField<'a>(pub(crate) &'static str, pub(crate) &'a [u8]);
+
+impl Serialize for BytesField<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(name, bytes) = self;
+        match str::from_utf8(bytes) {
+            Ok(text) => serializer.collect_map([(name, text)]),
+            Err(_) => serializer.collect_map([(format!("{name}_base64"), base64::encode(bytes))]),
+        }
+    }
+}
+
+/// Returns whether `text` is a record from `tail --json`, which has all the fields that a [`JsonRecord`] always has. A
+/// dead letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of an
 /// input with this, to decide whether to restore records or to publish the lines as payloads.
 pub(crate) fn is_record(text: &str) -> bool {
     let names =

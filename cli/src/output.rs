@@ -49,7 +49,12 @@ pub(crate) fn print_table(mut table: Table) -> io::Result<()> {
 
 /// Prints an escaped line on stdout. Fails if stdout is a closed pipe.
 pub(crate) fn print_line(text: &str) -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{}", escape::line(text))
+    write_line(&mut io::stdout().lock(), text)
+}
+
+/// Writes an escaped line.
+pub(crate) fn write_line(out: &mut impl Write, text: &str) -> io::Result<()> {
+    writeln!(out, "{}", escape::line(text))
 }
 
 /// Prints an escaped line on stderr, above the progress bar if a bar is shown. Write errors are ignored, so a closed
@@ -75,9 +80,14 @@ pub(crate) fn register_progress_bar(bar: &ProgressBar) {
 /// Prints one JSON object on one line.
 pub(crate) fn print_json(object: &impl Serialize) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
-    object.serialize(&mut serde_json::Serializer::with_formatter(&mut out, escape::JsonFormatter))?;
-    writeln!(out)?;
+    write_json(&mut out, object)?;
     out.flush()
+}
+
+/// Writes one JSON object on one line.
+pub(crate) fn write_json(out: &mut impl Write, object: &impl Serialize) -> io::Result<()> {
+    object.serialize(&mut serde_json::Serializer::with_formatter(&mut *out, escape::JsonFormatter))?;
+    writeln!(out)
 }
 
 /// Creates a text cell. The text is escaped, because it may come from a lease table or a stream.

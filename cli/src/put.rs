@@ -228,6 +228,7 @@ async fn publish(
     // No concurrency limit is needed here, because the reader's permits bound the items in flight.
     let mut results = pin!(items.map(|item| send(item, sink)).buffer_unordered(usize::MAX));
     let (mut ctrl_c, mut failure) = (pin!(signal::ctrl_c()), None);
+    let shows_progress = !bar.is_hidden();
     loop {
         let (origin, result) = select! {
             next = results.next() => match next {
@@ -249,7 +250,9 @@ async fn publish(
             Ok(bytes) => {
                 summary.published += 1;
                 summary.bytes += bytes;
-                bar.set_message(format!("{} published", summary.published));
+                if shows_progress {
+                    bar.set_message(format!("{} published", summary.published));
+                }
             }
             Err(PutFailure::Rejected(problem)) => summary.rejected.add(&format!("{origin}: {problem}")),
             Err(PutFailure::Failed(cause)) => {

@@ -1,8 +1,10 @@
 //! `kinesis-stream tail`
 
 use std::{
-    io::{self, IsTerminal, Write},
+    future::poll_fn,
+    io::{self, BufWriter, IsTerminal, Stdout, Write},
     iter,
+    task::Poll,
     time::SystemTime,
 };
 
@@ -10,20 +12,29 @@ use anyhow::Result;
 use clap::Args;
 use kinesis_stream::{KinesisStream, MemoryLeaseStore, Record, ShardId, payload::LogEvent, prelude::*};
 use serde::Serialize;
-use serde_json::Value;
 use tokio::signal;
 
 use self::decoded_payload::DecodedPayload;
 use crate::{
     access::Access,
     cli_error::CliError,
-    escape, json_record, log, output,
+    escape,
+    json_record::{BytesField, JsonRecord},
+    log, output,
     position::{POSITION_SYNTAX, PositionArg},
     shard_name,
 };
 
 mod decoded_payload;
 pub(crate) mod selection;
+
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
+/// Standard output, with a buffer that saves a system call for each line of a backlog.
+struct BufferedStdout {
+    lines: BufWriter<Stdout>,
+    is_terminal: bool,
+}
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -96,9 +107,16 @@ impl TailOptions {
     }
 
     /// Prints one record as JSON, as a raw payload, or as human-readable lines.
-    fn print(&self, record: &Record, content: &DecodedPayload, json: bool) -> io::Result<()> {
+    fn print(
+        &self,
+        stdout: &mut BufferedStdout,
+        record: &Record,
+        content: &DecodedPayload,
+        json: bool,
+    ) -> io::Result<()> {
+        let BufferedStdout { lines: out, is_terminal } = stdout;
         if json {
-            return output::print_json(&RecordJson::new(record, content));
+            return output::write_json(out, &DecodedRecord::new(record, content));
         }
         let content = match content {
             // Keep the Glue header in raw output, because the program that reads it needs the header to find the
@@ -108,19 +126,20 @@ impl TailOptions {
         };
         if let DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) = content {
             let (shard, number) = (record.shard(), record.extended_sequence_number());
+            out.flush()?;
             output::print_stderr(&format!("note: {shard}:{number} is shown as it is stored: {error}"));
         }
         if self.raw {
-            let mut out = io::stdout().lock();
-            let is_terminal = out.is_terminal();
             return content.texts(record.payload()).into_iter().try_for_each(|text| {
                 let escaped = is_terminal.then(|| escape::lines(&String::from_utf8_lossy(text)));
                 out.write_all(escaped.as_ref().map_or(text, String::as_bytes)).and_then(|()| out.write_all(b"\n"))
             });
         }
         match content {
-            DecodedPayload::Events(events) => events.iter().try_for_each(|it| output::print_line(&format_event(it))),
-            _ => output::print_line(&format_record(record, content)),
+            DecodedPayload::Events(events) => {
+                events.iter().try_for_each(|it| output::write_line(out, &format_event(it)))
+            }
+            _ => output::write_line(out, &format_record(record, content)),
         }
     }
 }
@@ -183,21 +202,39 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
 /// Prints the records that pass the filters of `tail`, until the subscription ends or `--limit` records have been
 /// printed.
 async fn print_all(mut records: Subscription, options: &TailOptions, json: bool) -> Result<()> {
+    let lines = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout());
+    let mut stdout = BufferedStdout { lines, is_terminal: io::stdout().is_terminal() };
     let mut remaining = options.limit.unwrap_or(usize::MAX);
-    while remaining > 0 {
-        let delivery = match records.next().await {
-            None | Some(Err(KinesisError::Incomplete { .. })) => return Ok(()),
-            Some(item) => item?,
-        };
-        let (record, acker) = delivery.into_parts();
-        acker.ack();
-        if let Some((record, content)) = options.select(record, json) {
-            options.print(&record, &content, json).inspect_err(|_| log::suppress_unread_warnings())?;
-            remaining -= 1;
+    let printed = async {
+        while remaining > 0 {
+            let delivery = match next_or_flush(&mut records, &mut stdout.lines).await? {
+                None | Some(Err(KinesisError::Incomplete { .. })) => break,
+                Some(Err(error)) => return stdout.lines.flush().map(|()| Err(error)),
+                Some(Ok(delivery)) => delivery,
+            };
+            let (record, acker) = delivery.into_parts();
+            acker.ack();
+            if let Some((record, content)) = options.select(record, json) {
+                options.print(&mut stdout, &record, &content, json)?;
+                remaining -= 1;
+            }
         }
+        stdout.lines.flush().map(Ok)
+    };
+    let printed = printed.await;
+    if printed.is_err() || remaining == 0 {
+        log::suppress_unread_warnings();
     }
-    log::suppress_unread_warnings();
-    Ok(())
+    Ok(printed??)
+}
+
+/// Returns the next item, and flushes `out` before it waits for one.
+async fn next_or_flush<S: Stream + Unpin>(items: &mut S, out: &mut impl Write) -> io::Result<Option<S::Item>> {
+    poll_fn(|cx| match items.poll_next_unpin(cx) {
+        Poll::Ready(item) => Poll::Ready(Ok(item)),
+        Poll::Pending => out.flush().map_or_else(|error| Poll::Ready(Err(error)), |()| Poll::Pending),
+    })
+    .await
 }
 
 fn format_time(time: Option<SystemTime>) -> String {
@@ -224,30 +261,40 @@ fn format_record(record: &Record, content: &DecodedPayload) -> String {
 
 /// The JSON for `tail --json`: the stored record, plus its decoded content or the decoding error.
 #[derive(Serialize)]
-struct RecordJson<'a> {
+struct DecodedRecord<'a> {
     #[serde(flatten)]
-    object: Value,
-    /// Borrowed, because a `Value` would copy the names that the events share for each event.
+    record: JsonRecord<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schema_version_id: Option<String>,
+    #[serde(flatten)]
+    decoded: Option<BytesField<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decode_error: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     log_events: Option<&'a [LogEvent]>,
 }
 
-impl<'a> RecordJson<'a> {
-    fn new(record: &Record, content: &'a DecodedPayload) -> Self {
-        let mut object = json_record::write(record);
-        let mut log_events = None;
+impl<'a> DecodedRecord<'a> {
+    fn new(record: &'a Record, content: &'a DecodedPayload) -> Self {
+        let stored = Self {
+            record: record.into(),
+            schema_version_id: None,
+            decoded: None,
+            decode_error: None,
+            log_events: None,
+        };
         match content {
-            DecodedPayload::Stored => {}
-            DecodedPayload::Decompressed(bytes) => object = json_record::with_bytes(object, "decoded", bytes),
-            DecodedPayload::Events(events) => log_events = Some(&events[..]),
-            DecodedPayload::Glue(glue) => {
-                object["schema_version_id"] = glue.schema_version_id.to_string().into();
-                object = json_record::with_bytes(object, "decoded", &glue.body);
-            }
+            DecodedPayload::Stored => stored,
+            DecodedPayload::Decompressed(bytes) => Self { decoded: Some(BytesField("decoded", bytes)), ..stored },
+            DecodedPayload::Events(events) => Self { log_events: Some(events), ..stored },
+            DecodedPayload::Glue(glue) => Self {
+                schema_version_id: Some(glue.schema_version_id.to_string()),
+                decoded: Some(BytesField("decoded", &glue.body)),
+                ..stored
+            },
             DecodedPayload::Malformed(error) | DecodedPayload::MalformedGlue(error) => {
-                object["decode_error"] = error.as_str().into();
+                Self { decode_error: Some(error), ..stored }
             }
         }
-        Self { object, log_events }
     }
 }

@@ -1,6 +1,7 @@
 //! Builds a record from each input entry, and chooses its partition key.
 
 use clap::Args;
+use fastrand::Rng;
 use kinesis_stream::Outgoing;
 use uuid::Uuid;
 
@@ -94,7 +95,9 @@ pub(super) struct RecordBuilder {
     /// How many consecutive records share a random key.
     records_per_key: u32,
     /// The current random key, and how many more records will use it.
-    current_key: (Uuid, u32),
+    current_key: (u128, u32),
+    /// Seeded once by the operating system, whose own generator costs a system call for each key.
+    rng: Rng,
 }
 
 impl RecordBuilder {
@@ -105,7 +108,8 @@ impl RecordBuilder {
             key,
             headers,
             records_per_key: if is_aggregated { AGGREGATED_RECORDS_PER_KEY } else { 1 },
-            current_key: (Uuid::nil(), 0),
+            current_key: (0, 0),
+            rng: Rng::with_seed(Uuid::new_v4().as_u64_pair().1),
         }
     }
 
@@ -150,9 +154,9 @@ impl RecordBuilder {
     /// record that has no key, and the reuse lets `--aggregate` pack such records together.
     fn random_key(&mut self) -> String {
         let (key, remaining) =
-            if self.current_key.1 == 0 { (Uuid::new_v4(), self.records_per_key) } else { self.current_key };
+            if self.current_key.1 == 0 { (self.rng.u128(..), self.records_per_key) } else { self.current_key };
         self.current_key = (key, remaining - 1);
-        key.simple().to_string()
+        format!("{key:032x}")
     }
 }
 

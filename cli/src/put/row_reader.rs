@@ -1,7 +1,12 @@
 //! Validates CSV before it reaches the CSV parser. That parser accepts any input, so an unclosed quote would turn the
 //! rest of the file into one field.
 
-use std::io::{self, BufRead, Cursor, Read};
+use std::{
+    io::{self, BufRead, Cursor, Read},
+    mem,
+};
+
+use memchr::memchr3;
 
 use super::entries::MAX_ENTRY_BYTES;
 
@@ -66,7 +71,8 @@ impl<R: BufRead> CsvRowReader<R> {
     ///
     /// A row with too many fields is cut, so that it has just more than [`MAX_FIELDS`].
     fn next_row(&mut self) -> io::Result<Vec<u8>> {
-        let mut row = Vec::new();
+        let mut row = mem::take(self.row.get_mut());
+        row.clear();
         let mut length = 0;
         let mut cut_at = None;
         self.scanner.quoted.clear();
@@ -79,7 +85,8 @@ impl<R: BufRead> CsvRowReader<R> {
                 return Err(malformed(self.line, "a quote is not closed"));
             }
             let (mut scanned, mut is_complete) = (0, false);
-            for byte in if is_at_end { b"\n" } else { buffer } {
+            let buffer = if is_at_end { b"\n" } else { buffer };
+            while let Some(byte) = buffer.get(scanned) {
                 if row.is_empty() {
                     self.line = self.scanner.line;
                 } else {
@@ -96,6 +103,9 @@ impl<R: BufRead> CsvRowReader<R> {
                 if cut_at.is_none() && self.scanner.quoted.len() == MAX_FIELDS {
                     cut_at = Some(row.len());
                 }
+                let copied = self.scanner.copy_text(&buffer[scanned..], &mut row);
+                scanned += copied;
+                length += copied as u64;
             }
             if let Some(end) = cut_at {
                 self.scanner.quoted.truncate(MAX_FIELDS);
@@ -114,6 +124,20 @@ impl<R: BufRead> CsvRowReader<R> {
 }
 
 impl Scanner {
+    /// Within a field, appends the leading bytes of `input` that change neither the state nor the line. Returns their
+    /// number.
+    fn copy_text(&mut self, input: &[u8], row: &mut Vec<u8>) -> usize {
+        let field_end = match self.state {
+            ScanState::Bare => self.dialect.separator,
+            ScanState::Quoted => b'"',
+            ScanState::BeforeField | ScanState::AtQuote | ScanState::AfterField => return 0,
+        };
+        let text = &input[..memchr3(field_end, b'\r', b'\n', input).unwrap_or(input.len())];
+        self.previous = text.last().copied().unwrap_or(self.previous);
+        row.extend_from_slice(text);
+        text.len()
+    }
+
     /// Processes one input byte, and appends it to `row` unless it is stripped. Returns whether the row is complete, or
     /// an error for a misplaced quote.
     fn scan(&mut self, byte: u8, row: &mut Vec<u8>) -> Result<bool, &'static str> {

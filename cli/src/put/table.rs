@@ -227,7 +227,9 @@ impl Columns {
     /// Serializes a row as a JSON object. With `--typed`, unquoted values that look like numbers, booleans or nulls get
     /// that type, and a column with mixed types causes one warning.
     fn encode_row(&mut self, values: &[&str], quoted: &[bool]) -> serde_json::Result<Vec<u8>> {
-        let mut json = serde_json::Serializer::new(Vec::new());
+        // Four quotes, a colon and a comma surround each name and value.
+        let size: usize = self.names.iter().zip(values).map(|(name, value)| name.len() + value.len() + 6).sum();
+        let mut json = serde_json::Serializer::new(Vec::with_capacity(size + 1));
         let mut object = json.serialize_map(None)?;
         for (index, ((name, kinds), value)) in self.names.iter().zip(&mut self.kinds).zip(values).enumerate() {
             let is_quoted = quoted.get(index) == Some(&true);

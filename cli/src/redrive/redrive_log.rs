@@ -96,6 +96,7 @@ pub(super) struct RedriveLog {
     file: Option<File>,
     /// The statuses that were loaded from the file.
     earlier_runs: HashMap<RedriveId, RedriveStatus>,
+    has_earlier_dismissals: bool,
     /// The ids that this run has claimed.
     this_run: HashSet<RedriveId>,
     has_dismissed: bool,
@@ -126,6 +127,7 @@ impl RedriveLog {
         Ok(Self {
             path: path.to_owned(),
             file: None,
+            has_earlier_dismissals: statuses.values().any(|status| *status == RedriveStatus::Dismissed),
             earlier_runs: statuses,
             this_run: HashSet::new(),
             has_dismissed: false,
@@ -153,6 +155,7 @@ impl RedriveLog {
             Ok(Self {
                 path: path.to_owned(),
                 file: Some(file),
+                has_earlier_dismissals: statuses.values().any(|status| *status == RedriveStatus::Dismissed),
                 earlier_runs: statuses,
                 this_run: HashSet::new(),
                 has_dismissed: false,
@@ -167,8 +170,9 @@ impl RedriveLog {
     }
 
     /// Returns whether an earlier run has dismissed the letter.
-    pub(super) fn was_dismissed(&self, id: RedriveId) -> bool {
-        self.earlier_runs.get(&id) == Some(&RedriveStatus::Dismissed)
+    pub(super) fn was_dismissed(&self, id: impl FnOnce() -> RedriveId) -> bool {
+        // The id is a digest of the whole payload, and most logs have no dismissal.
+        self.has_earlier_dismissals && self.earlier_runs.get(&id()) == Some(&RedriveStatus::Dismissed)
     }
 
     /// Returns whether this run meets `id` for the first time.
@@ -281,7 +285,7 @@ mod tests {
         let table = [("1", dismissed, false, false), ("3", dismissed, true, true), ("3", other, true, false)];
         for (number, location, is_due, was_dismissed) in table {
             assert_eq!(journal.needs_publish(RedriveId::new(letter(number).record(), "orders", created)), is_due);
-            assert_eq!(journal.was_dismissed(dismissal(number, location)), was_dismissed);
+            assert_eq!(journal.was_dismissed(|| dismissal(number, location)), was_dismissed);
         }
 
         let path = env::temp_dir().join(kinesis_stream_testing::unique("redrive"));

@@ -137,7 +137,7 @@ impl<'a> RedriveRun<'a> {
     async fn redrive(&self, letter: &DeadLetter, location: &str, arrived_at: Option<i64>) -> Result<()> {
         let target = self.options.to.as_deref().unwrap_or_else(|| letter.record().stream());
         let id = RedriveId::new(letter.record(), target, self.stream_created);
-        let dismissal = RedriveId::for_dismissal(letter.record(), location, self.stream_created);
+        let dismissal = || RedriveId::for_dismissal(letter.record(), location, self.stream_created);
         if self.claim(letter, (id, dismissal), arrived_at) != LetterState::Pending {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl<'a> RedriveRun<'a> {
             None => self.preview(letter, location).await,
             Some(_) if self.options.dismiss => {
                 let state = &mut *self.state();
-                state.log.append(dismissal, RedriveStatus::Dismissed)?;
+                state.log.append(dismissal(), RedriveStatus::Dismissed)?;
                 state.stats.counts_mut(letter).record_dismissed();
                 Ok(())
             }
@@ -237,7 +237,7 @@ impl<'a> RedriveRun<'a> {
     fn claim(
         &self,
         letter: &DeadLetter,
-        (id, dismissal): (RedriveId, RedriveId),
+        (id, dismissal): (RedriveId, impl FnOnce() -> RedriveId),
         arrived_at: Option<i64>,
     ) -> LetterState {
         let state = &mut *self.state();

@@ -3,6 +3,7 @@
 use std::{io, process::Stdio, time::Duration};
 
 use kinesis_stream::{Bytes, Outgoing};
+use serde::Serialize;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     process::{Child, Command},
@@ -10,7 +11,7 @@ use tokio::{
     try_join,
 };
 
-use crate::{json_record, output, stream_client::MAX_RECORD_BYTES};
+use crate::{json_record::BytesField, output, stream_client::MAX_RECORD_BYTES};
 
 /// How long the command may take for one payload.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -111,11 +112,21 @@ async fn read_errors(mut stderr: impl AsyncRead + Unpin) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&start).trim().to_owned())
 }
 
+#[derive(Serialize)]
+struct Preview<'a> {
+    #[serde(flatten)]
+    after: BytesField<'a>,
+    #[serde(flatten)]
+    before: BytesField<'a>,
+    letter: &'a str,
+}
+
 /// Prints the payload of the dead letter at `location`, before and after the command.
 pub(super) fn print_preview(location: &str, before: &[u8], after: &[u8], json: bool) -> io::Result<()> {
     if json {
-        let object = json_record::with_bytes(serde_json::json!({ "letter": location }), "before", before);
-        return output::print_json(&json_record::with_bytes(object, "after", after));
+        let preview =
+            Preview { after: BytesField("after", after), before: BytesField("before", before), letter: location };
+        return output::print_json(&preview);
     }
     let start = |payload: &[u8]| match payload.split_at_checked(MAX_SHOWN_BYTES) {
         Some((start, [_, ..])) => format!("{}... ({} bytes)", String::from_utf8_lossy(start), payload.len()),
