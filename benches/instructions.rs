@@ -22,6 +22,7 @@ use std::{
 
 use serde_json::Value;
 
+#[expect(dead_code, reason = "no other task answers a call")]
 mod calling;
 mod counted;
 mod work;

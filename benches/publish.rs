@@ -27,7 +27,7 @@
 
 use std::{io, iter, num::NonZeroUsize};
 
-use aws_sdk_kinesis::{Client, primitives::Blob, types::PutRecordsRequestEntry};
+use aws_sdk_kinesis::Client;
 use bytes::Bytes;
 use clap::{Parser, ValueEnum};
 use kinesis_stream::{ConnectedKinesisBroker, prelude::*};
@@ -38,14 +38,12 @@ use tokio::runtime;
 use self::{
     cost::{Cost, Result, STREAM, clients, print_table},
     floor::{InCbor, members},
+    putting::{CALLS, RECORDS_A_CALL, bare},
 };
 
 mod cost;
 mod floor;
-
-/// The defaults of the sink, for the bare loop.
-const RECORDS_A_CALL: usize = 500;
-const CALLS: usize = 8;
+mod putting;
 
 /// How many calls of `publish` are in flight.
 const IN_FLIGHT: usize = 10_000;
@@ -154,7 +152,7 @@ impl Setup {
     async fn measure(&self, way: Way) -> Result<Cost> {
         let run = async {
             match way {
-                Way::Bare => self.bare().await,
+                Way::Bare => bare(&self.client, self.keys(), &self.payload).await,
                 Way::Floor => self.floor().await,
                 Way::Sink => self.sink(PublishTo::new(STREAM)).await,
                 Way::Relaxed => self.sink(PublishTo::new(STREAM).order(PublishOrder::Relaxed)).await,
@@ -168,23 +166,6 @@ impl Setup {
         } else {
             Err(io::Error::other(format!("there are {} records, but {way:?} put {put}", self.records)).into())
         }
-    }
-
-    async fn bare(&self) -> Result<u64> {
-        let entries = self.keys().map(|key| {
-            let entry = PutRecordsRequestEntry::builder().partition_key(key);
-            entry.data(Blob::from_maybe_shared(self.payload.clone())).build()
-        });
-        stream::iter(entries)
-            .chunks(RECORDS_A_CALL)
-            .map(|entries| async {
-                let entries = entries.into_iter().collect::<Result<Vec<_>, _>>()?;
-                let put = self.client.put_records().stream_name(STREAM).set_records(Some(entries)).send().await?;
-                Ok(put.records.iter().filter(|entry| entry.sequence_number.is_some()).count() as u64)
-            })
-            .buffer_unordered(CALLS)
-            .try_fold(0, async |sum, put| Ok(sum + put))
-            .await
     }
 
     async fn floor(&self) -> Result<u64> {

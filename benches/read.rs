@@ -85,6 +85,7 @@ const COMMITS: usize = 64;
 const AGGREGATE_BYTES: usize = 50 << 10;
 
 #[derive(Clone, Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 struct Options {
     /// How many rounds to measure. One more round runs before them, to warm up.
     #[arg(long, default_value_t = 9)]
@@ -222,7 +223,12 @@ impl Setup {
 
     async fn measure(&self, way: Way) -> Result<Cost> {
         let Self { canned, client, broker, in_json, aggregated, wait, .. } = self;
-        let all = records(canned);
+        // A page need not divide into equal aggregates, so theirs may have fewer records.
+        let all = if way == Way::Deaggregate {
+            records(&aggregated.0) * u32::try_from(aggregated.0.user_records)?
+        } else {
+            records(canned)
+        };
         let stream = || KinesisStream::reliable(STREAM);
         let as_in_readme = || stream().dead_letter_with(async |_| io::Result::Ok(())).remember_acks();
         let calls =
@@ -261,7 +267,8 @@ impl Setup {
         };
         let (cost, read) = Cost::of(run).await?;
         if read == all {
-            Ok(cost)
+            let scale = f64::from(records(canned)) / f64::from(all);
+            Ok(Cost { wall: cost.wall.mul_f64(scale), cpu: cost.cpu.mul_f64(scale) })
         } else {
             Err(io::Error::other(format!("there are {all} records, but {way:?} read {read}")).into())
         }

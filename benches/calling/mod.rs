@@ -22,7 +22,6 @@ pub(crate) enum Wait {
     /// The call is pending once, and wakes itself.
     PendingOnce,
     /// Another task answers the call over a channel, as in the client of a database.
-    #[allow(dead_code, clippy::allow_attributes, reason = "`instructions` has no second task")]
     Answer(mpsc::UnboundedSender<oneshot::Sender<()>>),
 }
 

@@ -1,4 +1,4 @@
-//! The work that `cores` does for each record. The canned records are all zeros, so each function takes a constant.
+//! The work that `cores` does for each record. The canned records are all alike, so each function takes a constant.
 
 use std::{
     hint::black_box,

@@ -81,7 +81,7 @@ impl Shaped {
     /// Makes a call for each of this many records.
     pub(crate) fn call_each(&mut self, records: usize, way: Calling) {
         let called = way.call_each((&mut self.records).take(records), &Wait::PendingOnce, |record| {
-            _ = black_box(record.payload().len())
+            black_box(record.payload().len());
         });
         self.setup.run(called).expect("no error");
     }

@@ -95,7 +95,7 @@ impl Canned {
             order.resize(order.len().max(self.record_bytes), b' ');
             return order;
         }
-        let data = vec![0; self.record_bytes];
+        let data = vec![b'x'; self.record_bytes];
         if self.user_records > 1 { aggregate::of(self.user_records, &data) } else { data }
     }
 }

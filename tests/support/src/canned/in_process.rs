@@ -62,7 +62,7 @@ impl InProcess {
         Self { keys: keys.max(1), ..self }
     }
 
-    /// Every record holds this data instead of zeros.
+    /// Every record holds this data instead of the letter x.
     #[must_use]
     pub fn data(self, data: impl Into<Vec<u8>>) -> Self {
         Self { data: Some(data.into()), ..self }
