@@ -111,7 +111,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         let mut keys = KeyOrder::new(queue_by);
         keys.reorder_detector.is_last_step = role == StepRole::Handle;
         Self {
-            running: RunningFutures::new(n),
+            running: RunningFutures::new(),
             keys,
             probed: ProbedKeys::new(),
             slots: Slots::new(n.max(1), input.stopped_shards().clone()),
@@ -581,7 +581,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// Returns whether a future for a record of this key queue is running.
     #[cold]
     fn is_running(&self, queue: u64) -> bool {
-        self.running.tags().any(|occupied| occupied.queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
+        self.running.any_tag(|occupied| occupied.queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
     }
 
     /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A

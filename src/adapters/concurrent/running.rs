@@ -1,145 +1,177 @@
 //! The futures that a step is running.
 //!
-//! `FuturesUnordered` allocates for each future, and costs about a sixth of `handle` with small records. The bounded
-//! sets of `futures-buffered` reuse their slots and wakers, but lack three properties that this module adds:
+//! With small records, the tasks and wakers of `FuturesUnordered` take about a sixth of the time of `handle`. A bounded
+//! set of `futures-buffered` reuses them. It holds only *tickets* for the futures, for these reasons:
 //!
-//! - **No future starves.** The growing set of that crate polls one of its groups for as long as that has results.
-//! - **Futures start in the order in which they were pushed.** A late wakeup for a finished future would let the next
-//!   future in the same slot start early.
-//! - **A poll does about one poll's work for each future.** A set polls up to 61 times, also a single future that
-//!   computes and yields, which would delay the deadline of a close (L9) and the rest of the task (B12).
+//! - **Futures start in the order in which they were pushed.** A late wakeup for a finished future lets the next ticket
+//!   in its place jump the queue. So a ticket gets its future only at its first poll.
+//! - **All futures share one queue of wakeups.** With several sets, as in the growing set of that crate, a busy set
+//!   starves the others. So a full set is replaced, and its tickets are issued again.
+//! - **A round polls each woken future about once.** The set alone stops after 61 polls. That is too few for a thousand
+//!   futures, and too many for one that computes and yields (B12, L9).
 
 use std::{
+    collections::VecDeque,
     mem,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
 };
 
 use futures::StreamExt;
 use futures_buffered::FuturesUnorderedBounded;
-use pin_project::pin_project;
 use slab::Slab;
 
-/// The limit on the size of the first set. A step may have far more slots than it ever uses.
-const MAX_INITIAL_CAPACITY: usize = 32;
+use crate::util::mutex::lock;
+
+const MIN_CAPACITY: usize = 32;
 
 /// A set of futures, each with a `Tag` that is returned with its output.
 pub(super) struct RunningFutures<Fut, Tag> {
-    current: FuturesUnorderedBounded<GatedFuture<Fut>>,
-    /// The sets that became too small. They take no new futures, so polling them first cannot starve `current`.
-    outgrown: Vec<FuturesUnorderedBounded<GatedFuture<Fut>>>,
-    // Declared after the sets, so that a tag outlives its future.
-    tags: Slab<Tag>,
-    pushed: usize,
-    gate: Arc<Gate>,
+    tickets: FuturesUnorderedBounded<Ticket<Fut, Tag>>,
+    /// Never contended, because only the owner of the set polls the tickets.
+    table: Arc<Mutex<Table<Fut, Tag>>>,
 }
 
-/// Decides which futures may be polled. Only the owner of the set touches it, so no access needs to synchronize.
+struct Table<Fut, Tag> {
+    entries: Slab<Entry<Fut, Tag>>,
+    /// The indices of the entries that no ticket has taken yet, oldest first.
+    unstarted: VecDeque<usize>,
+    round: Round,
+}
+
+struct Entry<Fut, Tag> {
+    future: Pin<Box<Fut>>,
+    /// The number of the last round that polled the future.
+    polled_in: Option<u64>,
+    // Declared after the future, so that it is dropped later.
+    tag: Tag,
+}
+
+/// One call of [`RunningFutures::poll_finished`].
 #[derive(Default)]
-struct Gate {
-    started: AtomicUsize,
-    polls_left: AtomicUsize,
+struct Round {
+    number: u64,
+    has_repeated: bool,
+    /// Whether a future was polled since the set was last pending.
+    has_progressed: bool,
 }
 
-#[pin_project]
-struct GatedFuture<Fut> {
-    #[pin]
-    future: Fut,
-    tag_index: usize,
-    /// How many futures must start before this one. `None` once it has started.
-    turn: Option<usize>,
-    gate: Arc<Gate>,
+impl Round {
+    /// Returns whether a woken future may be polled. One future may be polled twice, so that a lone future that has
+    /// woken itself can finish without a trip through the runtime.
+    #[inline]
+    fn admit(&mut self, polled_in: &mut Option<u64>) -> bool {
+        let is_repeat = polled_in.replace(self.number) == Some(self.number);
+        let is_admitted = !is_repeat || !mem::replace(&mut self.has_repeated, true);
+        self.has_progressed |= is_admitted;
+        is_admitted
+    }
 }
 
-impl<Fut: Future> Future for GatedFuture<Fut> {
-    type Output = (Fut::Output, usize);
+struct Ticket<Fut, Tag> {
+    table: Arc<Mutex<Table<Fut, Tag>>>,
+    index: Option<usize>,
+}
+
+impl<Fut: Future, Tag> Future for Ticket<Fut, Tag> {
+    type Output = (Fut::Output, Tag);
 
     #[inline]
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        let Gate { started, polls_left } = &**this.gate;
-        if polls_left.load(Relaxed) == 0 || this.turn.is_some_and(|turn| turn != started.load(Relaxed)) {
+        let Self { table, index } = self.get_mut();
+        let Table { entries, unstarted, round } = &mut *lock(table);
+        let index = *index.get_or_insert_with(|| unstarted.pop_front().expect("each future has one ticket"));
+        let entry = &mut entries[index];
+        if !round.admit(&mut entry.polled_in) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        polls_left.store(polls_left.load(Relaxed) - 1, Relaxed);
-        if let Some(turn) = this.turn.take() {
-            started.store(turn.wrapping_add(1), Relaxed);
-        }
-        Poll::Ready((ready!(this.future.poll(cx)), *this.tag_index))
+        let output = ready!(entry.future.as_mut().poll(cx));
+        Poll::Ready((output, entries.remove(index).tag))
     }
 }
 
 impl<Fut, Tag> RunningFutures<Fut, Tag> {
-    /// Creates a set for a step with this many `slots`. It grows if it gets more futures.
-    pub(super) fn new(slots: usize) -> Self {
-        Self {
-            current: FuturesUnorderedBounded::new(slots.clamp(1, MAX_INITIAL_CAPACITY)),
-            outgrown: Vec::new(),
-            tags: Slab::new(),
-            pushed: 0,
-            gate: Arc::default(),
-        }
+    pub(super) fn new() -> Self {
+        let table = Table { entries: Slab::new(), unstarted: VecDeque::new(), round: Round::default() };
+        Self { tickets: FuturesUnorderedBounded::new(MIN_CAPACITY), table: Arc::new(Mutex::new(table)) }
     }
 
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.tags.len()
+        self.tickets.len()
     }
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.tags.is_empty()
+        self.tickets.is_empty()
     }
 
-    pub(super) fn tags(&self) -> impl Iterator<Item = &Tag> {
-        self.tags.iter().map(|(_, tag)| tag)
+    pub(super) fn any_tag(&self, matches: impl Fn(&Tag) -> bool) -> bool {
+        lock(&self.table).entries.iter().any(|(_, entry)| matches(&entry.tag))
     }
 
+    /// Adds a future. Like `FuturesUnordered::push`, this wakes nothing, so the caller has to poll the set afterwards.
     #[inline]
     pub(super) fn push(&mut self, future: Fut, tag: Tag) {
-        if self.current.len() == self.current.capacity() {
-            let larger = FuturesUnorderedBounded::new(2 * self.current.capacity());
-            self.outgrown.push(mem::replace(&mut self.current, larger));
+        let future = Box::pin(future);
+        if self.tickets.len() == self.tickets.capacity() {
+            self.grow();
         }
-        let tag_index = self.tags.insert(tag);
-        self.current.push(GatedFuture { future, tag_index, turn: Some(self.pushed), gate: Arc::clone(&self.gate) });
-        self.pushed = self.pushed.wrapping_add(1);
+        let mut table = lock(&self.table);
+        let index = table.entries.insert(Entry { future, polled_in: None, tag });
+        table.unstarted.push_back(index);
+        self.tickets.push(Ticket { table: Arc::clone(&self.table), index: None });
     }
 
-    /// Drops all futures, and then their tags.
+    /// Replaces the set. Each future is polled again, and so gets its new waker.
+    #[cold]
+    fn grow(&mut self) {
+        self.tickets = FuturesUnorderedBounded::new(2 * self.tickets.capacity());
+        for (index, entry) in &lock(&self.table).entries {
+            self.tickets.push(Ticket { table: Arc::clone(&self.table), index: entry.polled_in.and(Some(index)) });
+        }
+    }
+
+    /// Drops all futures and their tags.
     pub(super) fn clear(&mut self) {
-        *self = Self::new(1);
+        *self = Self::new();
     }
 
-    /// Returns the output of a finished future, which has been dropped, and its tag. An empty set is pending, and
-    /// wakes nothing.
+    /// Returns the output of a finished future, which has been dropped, and its tag. An empty set is pending, and wakes
+    /// nothing.
     #[inline]
     pub(super) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<(Fut::Output, Tag)>
     where
         Fut: Future,
     {
-        self.outgrown.retain(|set| !set.is_empty());
-        for set in self.outgrown.iter_mut().chain([&mut self.current]) {
-            // With one poll more than futures, one that has woken itself can finish without a trip through the runtime.
-            self.gate.polls_left.store(set.len() + 1, Relaxed);
-            if let Poll::Ready(Some((output, tag_index))) = set.poll_next_unpin(cx) {
-                return Poll::Ready((output, self.tags.remove(tag_index)));
+        if self.is_empty() {
+            return Poll::Pending;
+        }
+        let mut table = lock(&self.table);
+        table.round = Round { number: table.round.number + 1, ..Round::default() };
+        drop(table);
+        loop {
+            if let Poll::Ready(Some(finished)) = self.tickets.poll_next_unpin(cx) {
+                return Poll::Ready(finished);
+            }
+            if !mem::take(&mut lock(&self.table).round.has_progressed) {
+                return Poll::Pending;
             }
         }
-        Poll::Pending
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{cell::RefCell, future::poll_fn, task::Waker};
+    use std::{
+        cell::RefCell,
+        future::{pending, poll_fn},
+        task::Waker,
+    };
 
-    use futures::{FutureExt, future::LocalBoxFuture};
+    use futures::{FutureExt, channel::oneshot, future::LocalBoxFuture};
 
     use super::*;
 
@@ -162,9 +194,9 @@ mod tests {
 
     #[test]
     fn futures_start_in_order_however_the_set_grows() {
-        for (slots, futures) in [(1, 1), (0, 3), (32, 32), (64, 64), (usize::MAX, 1_000)] {
+        for futures in [1, 3, 32, 33, 64, 1_000] {
             let log = RefCell::default();
-            let mut set = Set::new(slots);
+            let mut set = Set::new();
             (0..futures).for_each(|number| set.push(yielding(&log, number, 3), number));
             let mut finished = Vec::new();
             while !set.is_empty() {
@@ -183,7 +215,7 @@ mod tests {
     #[test]
     fn a_wakeup_for_a_finished_future_lets_no_other_start_early() {
         let log = RefCell::default();
-        let mut set = Set::new(8);
+        let mut set = Set::new();
         (0..2).for_each(|number| set.push(yielding(&log, number, 1), number));
         assert_eq!([poll(&mut set), poll(&mut set)], [0, 1].map(Poll::Ready));
         (2..4).for_each(|number| set.push(yielding(&log, number, 1), number));
@@ -193,26 +225,49 @@ mod tests {
     // B12
     #[test]
     fn futures_that_always_yield_get_about_one_poll_each_and_starve_no_other() {
-        for busy in [1, 32, 100] {
+        for busy in [1, 32, 100, 1_000] {
             let log = RefCell::default();
-            let mut set = Set::new(usize::MAX);
+            let mut set = Set::new();
             (0..busy).for_each(|number| set.push(yielding(&log, number, usize::MAX), number));
             assert_eq!(poll(&mut set), Poll::Pending);
-            assert!(log.borrow().len() <= busy + 3, "{} polls of {busy} futures", log.borrow().len());
+            assert_eq!(*log.borrow(), (0..busy).chain([0]).collect::<Vec<_>>());
             set.push(yielding(&log, busy, 1), busy);
-            assert!((0..3).any(|_| poll(&mut set) == Poll::Ready(busy)));
+            assert_eq!(poll(&mut set), Poll::Ready(busy));
         }
     }
 
     #[test]
     fn futures_that_end_at_once_starve_no_earlier_one() {
         let log = RefCell::default();
-        let mut set = Set::new(usize::MAX);
-        (0..MAX_INITIAL_CAPACITY).for_each(|number| set.push(yielding(&log, number, 5), number));
+        let mut set = Set::new();
+        (0..MIN_CAPACITY).for_each(|number| set.push(yielding(&log, number, 5), number));
         for _ in 0..200 {
             set.push(async {}.boxed_local(), usize::MAX);
             _ = poll(&mut set);
         }
-        assert!(set.tags().all(|tag| *tag == usize::MAX));
+        assert!(!set.any_tag(|tag| *tag < MIN_CAPACITY));
+    }
+
+    // B12
+    #[test]
+    fn an_early_future_that_always_yields_gets_one_turn_like_the_later_ones() {
+        let log = RefCell::default();
+        let mut set = Set::new();
+        set.push(yielding(&log, 0, usize::MAX), 0);
+        (1..100).for_each(|number| set.push(yielding(&log, number, 1), number));
+        assert!((1..100).all(|number| poll(&mut set) == Poll::Ready(number)));
+        assert_eq!(*log.borrow(), (0..100).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_future_that_waits_while_the_set_grows_is_still_woken() {
+        let (sender, receiver) = oneshot::channel::<()>();
+        let mut set = Set::new();
+        set.push(receiver.map(drop).boxed_local(), 0);
+        assert_eq!(poll(&mut set), Poll::Pending);
+        (1..100).for_each(|number| set.push(pending().boxed_local(), number));
+        assert_eq!(poll(&mut set), Poll::Pending);
+        drop(sender);
+        assert_eq!((poll(&mut set), set.len()), (Poll::Ready(0), 99));
     }
 }
