@@ -73,8 +73,8 @@ impl Serialize for BytesField<'_> {
 }
 
 /// Returns whether `text` is a record from `tail --json`, which has all the fields that a [`JsonRecord`] always has. A
-/// dead letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of an
-/// input with this, to decide whether to restore records or to publish the lines as payloads.
+/// dead letter also has these fields, and is excluded by its additional `format` field. `put` checks the first entry of
+/// an input with this, to decide whether to restore records or to publish the lines as payloads.
 pub(crate) fn is_record(text: &str) -> bool {
     let names =
         ["arrived_at", "shard", "sequence_number", "partition_key", "headers", "payload", "payload_base64", "format"];

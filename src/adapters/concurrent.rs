@@ -1,7 +1,8 @@
 //! Runs a future for each delivery: up to `n` concurrently, and one at a time per key.
 //!
 //! [`KeyedExecutor`] polls a source and runs the futures. A delivery is [`waiting`] first for its key, in
-//! [`key_order`], then for one of the [`slots`], and is then [`running`]. [`buffer_by`] turns the results into a stream.
+//! [`key_order`], then for one of the [`slots`], and is then [`running`]. [`buffer_by`] turns the results into a
+//! stream.
 //!
 //! The decision logic is pure: [`key_queues`] decides which delivery may start, [`slot_turns`] which waiting shard gets
 //! the next slot, and [`prefetch`] how many items a step keeps waiting.

@@ -22,9 +22,9 @@ pub(crate) fn wake_after_others(cx: &mut Context<'_>) {
     _ = pin!(yield_now()).poll(cx);
 }
 
-/// Lets the other futures of a combinator go first, if the caller is in `block_on` of a multi-threaded runtime, like the
-/// body of `main`. A task that is woken from there starts on another thread immediately. Anywhere else, it starts only
-/// once the caller is pending.
+/// Lets the other futures of a combinator go first, if the caller is in `block_on` of a multi-threaded runtime, like
+/// the body of `main`. A task that is woken from there starts on another thread immediately. Anywhere else, it starts
+/// only once the caller is pending.
 pub(crate) async fn yield_outside_of_tasks() {
     let is_multi_threaded = || Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
     if task::try_id().is_none() && is_multi_threaded() {
