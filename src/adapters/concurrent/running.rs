@@ -30,17 +30,17 @@ const MIN_CAPACITY: usize = 32;
 pub(super) struct RunningFutures<Fut, Tag> {
     tickets: FuturesUnorderedBounded<Ticket<Fut, Tag>>,
     /// Never contended, because only the owner of the set polls the tickets.
-    table: Arc<Mutex<Table<Fut, Tag>>>,
+    table: Arc<Mutex<FutureTable<Fut, Tag>>>,
 }
 
-struct Table<Fut, Tag> {
-    entries: Slab<Entry<Fut, Tag>>,
+struct FutureTable<Fut, Tag> {
+    entries: Slab<TaggedFuture<Fut, Tag>>,
     /// The indices of the entries that no ticket has taken yet, oldest first.
     unstarted: VecDeque<usize>,
     round: Round,
 }
 
-struct Entry<Fut, Tag> {
+struct TaggedFuture<Fut, Tag> {
     future: Pin<Box<Fut>>,
     /// The number of the last round that polled the future.
     polled_in: Option<u64>,
@@ -70,7 +70,7 @@ impl Round {
 }
 
 struct Ticket<Fut, Tag> {
-    table: Arc<Mutex<Table<Fut, Tag>>>,
+    table: Arc<Mutex<FutureTable<Fut, Tag>>>,
     index: Option<usize>,
 }
 
@@ -80,7 +80,7 @@ impl<Fut: Future, Tag> Future for Ticket<Fut, Tag> {
     #[inline]
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { table, index } = self.get_mut();
-        let Table { entries, unstarted, round } = &mut *lock(table);
+        let FutureTable { entries, unstarted, round } = &mut *lock(table);
         let index = *index.get_or_insert_with(|| unstarted.pop_front().expect("each future has one ticket"));
         let entry = &mut entries[index];
         if !round.admit(&mut entry.polled_in) {
@@ -94,7 +94,7 @@ impl<Fut: Future, Tag> Future for Ticket<Fut, Tag> {
 
 impl<Fut, Tag> RunningFutures<Fut, Tag> {
     pub(super) fn new() -> Self {
-        let table = Table { entries: Slab::new(), unstarted: VecDeque::new(), round: Round::default() };
+        let table = FutureTable { entries: Slab::new(), unstarted: VecDeque::new(), round: Round::default() };
         Self { tickets: FuturesUnorderedBounded::new(MIN_CAPACITY), table: Arc::new(Mutex::new(table)) }
     }
 
@@ -120,7 +120,7 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
             self.grow();
         }
         let mut table = lock(&self.table);
-        let index = table.entries.insert(Entry { future, polled_in: None, tag });
+        let index = table.entries.insert(TaggedFuture { future, polled_in: None, tag });
         table.unstarted.push_back(index);
         self.tickets.push(Ticket { table: Arc::clone(&self.table), index: None });
     }
