@@ -16,7 +16,35 @@ const MAX_SPARES: usize = 1_000;
 type Allocation = Box<Option<DeliveredRecord>>;
 
 thread_local! {
-    static SPARES: RefCell<Vec<Allocation>> = const { RefCell::new(Vec::new()) };
+    static SPARES: RefCell<Spares> = const { RefCell::new(Spares::new()) };
+}
+
+/// The allocations that a thread keeps for its later records.
+struct Spares {
+    allocations: Vec<Allocation>,
+    /// Grows as the thread allocates, so that one that only drops deliveries, as in `spawn_blocking`, keeps nothing.
+    limit: usize,
+}
+
+impl Spares {
+    const fn new() -> Self {
+        Self { allocations: Vec::new(), limit: 0 }
+    }
+
+    #[inline]
+    fn take(&mut self) -> Allocation {
+        self.allocations.pop().unwrap_or_else(|| {
+            self.limit = MAX_SPARES.min(self.limit + 1);
+            Box::default()
+        })
+    }
+
+    #[inline]
+    fn keep(&mut self, allocation: Allocation) {
+        if self.allocations.len() < self.limit {
+            self.allocations.push(allocation);
+        }
+    }
 }
 
 /// Both the outer and the inner `Option` are `Some` until the box is dropped.
@@ -27,7 +55,7 @@ impl RecordBox {
     #[inline]
     pub(super) fn new(record: impl FnOnce() -> DeliveredRecord) -> Self {
         // `SPARES` may be gone already if the destructor of another thread-local drops a delivery.
-        let mut allocation = SPARES.try_with(|spares| spares.borrow_mut().pop()).ok().flatten().unwrap_or_default();
+        let mut allocation = SPARES.try_with(|spares| spares.borrow_mut().take()).unwrap_or_default();
         allocation.get_or_insert_with(record);
         Self(Some(allocation))
     }
@@ -54,11 +82,21 @@ impl Drop for RecordBox {
         let Some(mut allocation) = self.0.take() else { return };
         // Drop the record before `SPARES` is borrowed. It may wake a task, and so drop other deliveries.
         *allocation = None;
-        _ = SPARES.try_with(|spares| {
-            let mut spares = spares.borrow_mut();
-            if spares.len() < MAX_SPARES {
-                spares.push(allocation);
-            }
-        });
+        _ = SPARES.try_with(|spares| spares.borrow_mut().keep(allocation));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_keeps_no_more_than_it_allocated_and_no_more_than_the_maximum() {
+        for (allocated, kept) in [(0, 0), (1, 1), (MAX_SPARES, MAX_SPARES), (2 * MAX_SPARES, MAX_SPARES)] {
+            let mut spares = Spares::new();
+            (0..allocated).for_each(|_| drop(spares.take()));
+            (0..3 * MAX_SPARES).for_each(|_| spares.keep(Box::default()));
+            assert_eq!(spares.allocations.len(), kept);
+        }
     }
 }

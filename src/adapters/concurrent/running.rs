@@ -1,137 +1,112 @@
 //! The futures that a step is running.
 //!
-//! With small records, the tasks and wakers of `FuturesUnordered` take about a sixth of the time of `handle`. A bounded
-//! set of `futures-buffered` reuses them. It holds only *tickets* for the futures, for these reasons:
-//!
-//! - **Futures start in the order in which they were pushed.** A late wakeup for a finished future lets the next ticket
-//!   in its place jump the queue. So a ticket gets its future only at its first poll.
-//! - **All futures share one queue of wakeups.** With several sets, as in the growing set of that crate, a busy set
-//!   starves the others. So a full set is replaced, and its tickets are issued again.
-//! - **A round polls each woken future about once.** The set alone stops after 61 polls. That is too few for a thousand
-//!   futures, and too many for one that computes and yields (B12, L9).
+//! `FuturesUnordered` creates a waker for each future, and returns to the runtime once two futures have woken
+//! themselves. With small records, that takes about a sixth of the time of `handle`. This set reuses its wakers, and
+//! yields by the clock. The sets of `futures-buffered` reuse theirs too, but they can start futures out of order, and
+//! their owner cannot stop them between two polls.
 
 use std::{
     collections::VecDeque,
     mem,
     pin::Pin,
-    sync::{Arc, Mutex},
-    task::{Context, Poll, ready},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, Wake, Waker, ready},
 };
 
-use futures::StreamExt;
-use futures_buffered::FuturesUnorderedBounded;
-use slab::Slab;
+use tokio::task::coop::has_budget_remaining;
 
-use crate::util::mutex::lock;
-
-const MIN_CAPACITY: usize = 32;
+use crate::util::{mutex::lock, yielding::YieldPoint};
 
 /// A set of futures, each with a `Tag` that is returned with its output.
+///
+/// Futures are polled in the order in which they were pushed or woken.
 pub(super) struct RunningFutures<Fut, Tag> {
-    tickets: FuturesUnorderedBounded<Ticket<Fut, Tag>>,
-    /// Never contended, because only the owner of the set polls the tickets.
-    table: Arc<Mutex<FutureTable<Fut, Tag>>>,
+    cells: Vec<FutureCell<Fut, Tag>>,
+    /// The empty cells that are in neither `due` nor `queue`. A cell in one of those would start its future too early.
+    free: Vec<usize>,
+    len: usize,
+    /// The cells that were taken from the front of `queue`, and are not polled yet.
+    due: VecDeque<usize>,
+    queue: Arc<Mutex<WakeQueue>>,
 }
 
-struct FutureTable<Fut, Tag> {
-    entries: Slab<TaggedFuture<Fut, Tag>>,
-    /// The indices of the entries that no ticket has taken yet, oldest first.
-    unstarted: VecDeque<usize>,
-    round: Round,
+struct FutureCell<Fut, Tag> {
+    /// The future comes first, so that it is dropped before its tag.
+    running: Option<(Pin<Box<Fut>>, Tag)>,
+    signal: Arc<CellSignal>,
+    waker: Waker,
 }
 
-struct TaggedFuture<Fut, Tag> {
-    future: Pin<Box<Fut>>,
-    /// The number of the last round that polled the future.
-    polled_in: Option<u64>,
-    // Declared after the future, so that it is dropped later.
-    tag: Tag,
-}
-
-/// One call of [`RunningFutures::poll_finished`].
 #[derive(Default)]
-struct Round {
-    number: u64,
-    has_repeated: bool,
-    /// Whether a future was polled since the set was last pending.
-    has_progressed: bool,
+struct WakeQueue {
+    woken: VecDeque<usize>,
+    /// The task that found `woken` empty.
+    waiter: Option<Waker>,
 }
 
-impl Round {
-    /// Returns whether a woken future may be polled. One future may be polled twice, so that a lone future that has
-    /// woken itself can finish without a trip through the runtime.
-    #[inline]
-    fn admit(&mut self, polled_in: &mut Option<u64>) -> bool {
-        let is_repeat = polled_in.replace(self.number) == Some(self.number);
-        let is_admitted = !is_repeat || !mem::replace(&mut self.has_repeated, true);
-        self.has_progressed |= is_admitted;
-        is_admitted
+struct CellSignal {
+    index: usize,
+    /// Also set while the cell is free, so that a late wakeup for a finished future does nothing.
+    is_queued: AtomicBool,
+    queue: Arc<Mutex<WakeQueue>>,
+}
+
+impl Wake for CellSignal {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
     }
-}
 
-struct Ticket<Fut, Tag> {
-    table: Arc<Mutex<FutureTable<Fut, Tag>>>,
-    index: Option<usize>,
-}
-
-impl<Fut: Future, Tag> Future for Ticket<Fut, Tag> {
-    type Output = (Fut::Output, Tag);
-
-    #[inline]
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { table, index } = self.get_mut();
-        let FutureTable { entries, unstarted, round } = &mut *lock(table);
-        let index = *index.get_or_insert_with(|| unstarted.pop_front().expect("each future has one ticket"));
-        let entry = &mut entries[index];
-        if !round.admit(&mut entry.polled_in) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.is_queued.swap(true, Ordering::AcqRel) {
+            return;
         }
-        let output = ready!(entry.future.as_mut().poll(cx));
-        Poll::Ready((output, entries.remove(index).tag))
+        let mut queue = lock(&self.queue);
+        queue.woken.push_back(self.index);
+        let waiter = queue.waiter.take();
+        drop(queue);
+        if let Some(waiter) = waiter {
+            waiter.wake();
+        }
     }
 }
 
 impl<Fut, Tag> RunningFutures<Fut, Tag> {
     pub(super) fn new() -> Self {
-        let table = FutureTable { entries: Slab::new(), unstarted: VecDeque::new(), round: Round::default() };
-        Self { tickets: FuturesUnorderedBounded::new(MIN_CAPACITY), table: Arc::new(Mutex::new(table)) }
+        Self { cells: Vec::new(), free: Vec::new(), len: 0, due: VecDeque::new(), queue: Arc::default() }
     }
 
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.tickets.len()
+        self.len
     }
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.tickets.is_empty()
+        self.len == 0
     }
 
     pub(super) fn any_tag(&self, matches: impl Fn(&Tag) -> bool) -> bool {
-        lock(&self.table).entries.iter().any(|(_, entry)| matches(&entry.tag))
+        self.cells.iter().filter_map(|cell| cell.running.as_ref()).any(|(_, tag)| matches(tag))
     }
 
     /// Adds a future. Like `FuturesUnordered::push`, this wakes nothing, so the caller has to poll the set afterwards.
     #[inline]
     pub(super) fn push(&mut self, future: Fut, tag: Tag) {
-        let future = Box::pin(future);
-        if self.tickets.len() == self.tickets.capacity() {
-            self.grow();
-        }
-        let mut table = lock(&self.table);
-        let index = table.entries.insert(TaggedFuture { future, polled_in: None, tag });
-        table.unstarted.push_back(index);
-        self.tickets.push(Ticket { table: Arc::clone(&self.table), index: None });
+        let index = self.free.pop().unwrap_or_else(|| self.add_cell());
+        self.cells[index].running = Some((Box::pin(future), tag));
+        self.len += 1;
+        lock(&self.queue).woken.push_back(index);
     }
 
-    /// Replaces the set. Each future is polled again, and so gets its new waker.
     #[cold]
-    fn grow(&mut self) {
-        self.tickets = FuturesUnorderedBounded::new(2 * self.tickets.capacity());
-        for (index, entry) in &lock(&self.table).entries {
-            self.tickets.push(Ticket { table: Arc::clone(&self.table), index: entry.polled_in.and(Some(index)) });
-        }
+    fn add_cell(&mut self) -> usize {
+        let index = self.cells.len();
+        let signal = Arc::new(CellSignal { index, is_queued: AtomicBool::new(true), queue: Arc::clone(&self.queue) });
+        self.cells.push(FutureCell { running: None, waker: Waker::from(Arc::clone(&signal)), signal });
+        index
     }
 
     /// Drops all futures and their tags.
@@ -149,17 +124,68 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         if self.is_empty() {
             return Poll::Pending;
         }
-        let mut table = lock(&self.table);
-        table.round = Round { number: table.round.number + 1, ..Round::default() };
-        drop(table);
-        loop {
-            if let Poll::Ready(Some(finished)) = self.tickets.poll_next_unpin(cx) {
-                return Poll::Ready(finished);
-            }
-            if !mem::take(&mut lock(&self.table).round.has_progressed) {
-                return Poll::Pending;
+        let mut yield_point = YieldPoint::within_poll();
+        // The second pass lets a future that has woken itself finish without a trip through the runtime.
+        for _ in 0..2 {
+            ready!(self.poll_due(cx));
+            while let Some(index) = self.due.pop_front() {
+                if let Poll::Ready(finished) = self.poll_cell(index) {
+                    return Poll::Ready(finished);
+                }
+                // Outside of a task, a future wakes itself when tokio's budget is spent. All others would do the same.
+                if !has_budget_remaining() && self.cells[index].signal.is_queued.load(Ordering::Relaxed) {
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                ready!(yield_point.poll_proceed(cx));
             }
         }
+        ready!(self.poll_due(cx));
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Waits until `due` has a cell.
+    #[inline]
+    fn poll_due(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.due.is_empty() {
+            let mut queue = lock(&self.queue);
+            if queue.woken.is_empty() {
+                let previous = queue.waiter.replace(cx.waker().clone());
+                // The last waker of a task may drop that task, which may wake one of these futures.
+                drop(queue);
+                drop(previous);
+                return Poll::Pending;
+            }
+            mem::swap(&mut self.due, &mut queue.woken);
+        }
+        Poll::Ready(())
+    }
+
+    /// Polls the future of a cell that was just taken from `due`, or frees the cell if it has none.
+    #[inline]
+    fn poll_cell(&mut self, index: usize) -> Poll<(Fut::Output, Tag)>
+    where
+        Fut: Future,
+    {
+        let cell = &mut self.cells[index];
+        // The future leaves the set for its poll, so that it is gone if it panics.
+        let Some(mut running) = cell.running.take() else {
+            self.free.push(index);
+            return Poll::Pending;
+        };
+        self.len -= 1;
+        // Unlike a store, a swap sees what happened before the wakeups that found the cell queued.
+        cell.signal.is_queued.swap(false, Ordering::AcqRel);
+        let Poll::Ready(output) = running.0.as_mut().poll(&mut Context::from_waker(&cell.waker)) else {
+            cell.running = Some(running);
+            self.len += 1;
+            return Poll::Pending;
+        };
+        if !cell.signal.is_queued.swap(true, Ordering::AcqRel) {
+            self.free.push(index);
+        }
+        Poll::Ready((output, running.1))
     }
 }
 
@@ -168,12 +194,15 @@ mod tests {
     use std::{
         cell::RefCell,
         future::{pending, poll_fn},
-        task::Waker,
+        panic::{AssertUnwindSafe, catch_unwind},
+        thread,
     };
 
     use futures::{FutureExt, channel::oneshot, future::LocalBoxFuture};
+    use tokio::{task::coop::consume_budget, time::advance};
 
     use super::*;
+    use crate::util::yielding::MAX_BUSY_TIME;
 
     type Set<'a> = RunningFutures<LocalBoxFuture<'a, ()>, usize>;
 
@@ -223,14 +252,14 @@ mod tests {
     }
 
     // B12
-    #[test]
-    fn futures_that_always_yield_get_about_one_poll_each_and_starve_no_other() {
+    #[tokio::test(start_paused = true)]
+    async fn futures_that_always_yield_get_two_polls_each_and_starve_no_other() {
         for busy in [1, 32, 100, 1_000] {
             let log = RefCell::default();
             let mut set = Set::new();
             (0..busy).for_each(|number| set.push(yielding(&log, number, usize::MAX), number));
             assert_eq!(poll(&mut set), Poll::Pending);
-            assert_eq!(*log.borrow(), (0..busy).chain([0]).collect::<Vec<_>>());
+            assert_eq!(*log.borrow(), (0..busy).chain(0..busy).collect::<Vec<_>>());
             set.push(yielding(&log, busy, 1), busy);
             assert_eq!(poll(&mut set), Poll::Ready(busy));
         }
@@ -240,12 +269,12 @@ mod tests {
     fn futures_that_end_at_once_starve_no_earlier_one() {
         let log = RefCell::default();
         let mut set = Set::new();
-        (0..MIN_CAPACITY).for_each(|number| set.push(yielding(&log, number, 5), number));
+        (0..32).for_each(|number| set.push(yielding(&log, number, 5), number));
         for _ in 0..200 {
             set.push(async {}.boxed_local(), usize::MAX);
             _ = poll(&mut set);
         }
-        assert!(!set.any_tag(|tag| *tag < MIN_CAPACITY));
+        assert!(!set.any_tag(|tag| *tag < 32));
     }
 
     // B12
@@ -259,8 +288,8 @@ mod tests {
         assert_eq!(*log.borrow(), (0..100).collect::<Vec<_>>());
     }
 
-    #[test]
-    fn a_future_that_waits_while_the_set_grows_is_still_woken() {
+    #[tokio::test(start_paused = true)]
+    async fn a_future_that_waits_while_the_set_grows_is_still_woken() {
         let (sender, receiver) = oneshot::channel::<()>();
         let mut set = Set::new();
         set.push(receiver.map(drop).boxed_local(), 0);
@@ -269,5 +298,85 @@ mod tests {
         assert_eq!(poll(&mut set), Poll::Pending);
         drop(sender);
         assert_eq!((poll(&mut set), set.len()), (Poll::Ready(0), 99));
+    }
+
+    // B12, L9
+    #[tokio::test(start_paused = true)]
+    async fn futures_that_compute_and_yield_hold_up_their_task_for_a_few_polls_and_take_turns() {
+        let log = RefCell::<Vec<usize>>::default();
+        let mut set = Set::new();
+        for number in 0..100 {
+            let mut future = yielding(&log, number, usize::MAX);
+            let poll = move |cx: &mut Context<'_>| {
+                advance(2 * MAX_BUSY_TIME).now_or_never();
+                future.poll_unpin(cx)
+            };
+            set.push(poll_fn(poll).boxed_local(), number);
+        }
+        assert_eq!([poll(&mut set), poll(&mut set)], [Poll::Pending; 2]);
+        assert_eq!(*log.borrow(), (0..8).collect::<Vec<_>>());
+    }
+
+    // B12
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_future_that_spends_the_budget_in_main_neither_starves_the_others_nor_has_them_polled_in_vain() {
+        for others in [1, 60, 1_000] {
+            let polls = RefCell::new(0);
+            let mut set = Set::new();
+            let busy = async {
+                loop {
+                    consume_budget().await;
+                }
+            };
+            set.push(busy.boxed_local(), 0);
+            for number in 1..=others {
+                let mut future = consume_budget().boxed_local();
+                let polls = &polls;
+                let poll = move |cx: &mut Context<'_>| {
+                    *polls.borrow_mut() += 1;
+                    future.poll_unpin(cx)
+                };
+                set.push(poll_fn(poll).boxed_local(), number);
+            }
+            for _ in 0..others {
+                poll_fn(|cx| set.poll_finished(cx)).await;
+            }
+            assert!(*polls.borrow() <= others + others / 100, "{polls:?} polls of {others} futures");
+        }
+    }
+
+    #[test]
+    fn a_future_that_panics_leaves_the_set() {
+        let mut set = Set::new();
+        set.push(async { panic!("the call fails") }.boxed_local(), 0);
+        set.push(async {}.boxed_local(), 1);
+        assert!(catch_unwind(AssertUnwindSafe(|| poll(&mut set))).is_err());
+        assert_eq!((poll(&mut set), set.len()), (Poll::Ready(1), 0));
+    }
+
+    #[test]
+    fn wakeups_from_another_thread_all_arrive_and_cells_are_reused() {
+        let (requests, received) = std::sync::mpsc::channel::<oneshot::Sender<()>>();
+        let answers = thread::spawn(move || received.into_iter().for_each(|sender| _ = sender.send(())));
+        let mut set = Set::new();
+        let mut finished = 0;
+        for number in 0..20_000 {
+            let (sender, receiver) = oneshot::channel();
+            let requests = requests.clone();
+            let call = async move {
+                requests.send(sender).unwrap();
+                receiver.await.unwrap();
+            };
+            set.push(call.boxed_local(), number);
+            while set.len() >= 8 || number == 19_999 && !set.is_empty() {
+                futures::executor::block_on(poll_fn(|cx| set.poll_finished(cx)));
+                finished += 1;
+            }
+        }
+        assert_eq!(finished, 20_000);
+        // A cell whose future was woken during its last poll is freed one pass later.
+        assert!(set.cells.len() <= 32, "{}", set.cells.len());
+        drop(requests);
+        answers.join().unwrap();
     }
 }
