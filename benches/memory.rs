@@ -185,9 +185,7 @@ enum Keep {
 /// The bytes of heap per delivery, for `count` deliveries.
 async fn unsettled(count: usize, keep: Keep) -> Result<f64> {
     let canned = Canned { record_bytes: 100, ..Canned::default() };
-    let never = Duration::from_hours(24);
-    let set =
-        |stream: KinesisStream| stream.reads_per_second(u32::MAX).max_in_flight(2 * count).retry_backoff(never..=never);
+    let set = |stream: KinesisStream| stream.reads_per_second(u32::MAX).max_in_flight(2 * count);
     let (_process, mut subscription) = subscribed(canned, set).await?;
     let mut kept = Vec::with_capacity(count);
     for _ in 0..canned.records_per_page {
@@ -201,7 +199,8 @@ async fn unsettled(count: usize, keep: Keep) -> Result<f64> {
         let delivery = timeout(Duration::from_secs(10), subscription.next()).await?.ok_or("the stream has ended")??;
         match keep {
             Keep::All => kept.push(delivery),
-            Keep::Nacked => delivery.nack(),
+            // Plain nacks would count as an outage, during which the subscription delivers only probes.
+            Keep::Nacked => delivery.nack_after(Duration::from_hours(24)),
             Keep::First if kept.is_empty() => kept.push(delivery),
             Keep::First => delivery.ack(),
         }

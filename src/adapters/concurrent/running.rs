@@ -356,8 +356,8 @@ mod tests {
 
     #[test]
     fn wakeups_from_another_thread_all_arrive_and_cells_are_reused() {
-        let (requests, received) = std::sync::mpsc::channel::<oneshot::Sender<()>>();
-        let answers = thread::spawn(move || received.into_iter().for_each(|sender| _ = sender.send(())));
+        let (requests, inbox) = std::sync::mpsc::channel::<oneshot::Sender<()>>();
+        let answers = thread::spawn(move || inbox.into_iter().for_each(|sender| _ = sender.send(())));
         let mut set = Set::new();
         let mut finished = 0;
         for number in 0..20_000 {
