@@ -2,8 +2,8 @@
 //!
 //! `FuturesUnordered` creates a waker for each future, and returns to the runtime once two futures have woken
 //! themselves. With small records, that takes about a sixth of the time of `handle`. This set reuses its wakers, and
-//! yields by the clock. The sets of `futures-buffered` reuse theirs too, but they can start futures out of order, and
-//! their owner cannot stop them between two polls.
+//! goes on while such futures are quick. The sets of `futures-buffered` reuse theirs too, but they can start futures
+//! out of order, and their owner cannot stop them between two polls.
 
 use std::{
     collections::VecDeque,
@@ -16,9 +16,16 @@ use std::{
     task::{Context, Poll, Wake, Waker, ready},
 };
 
-use tokio::task::coop::has_budget_remaining;
+use tokio::{
+    task::coop::has_budget_remaining,
+    time::{Duration, Instant},
+};
 
-use crate::util::{mutex::lock, yielding::YieldPoint};
+use crate::util::mutex::lock;
+
+/// How long the set may keep its task after a future has yielded. This is short, because tokio can poll a task that
+/// wakes itself 61 times before it runs a timer (B12, L9).
+const MAX_YIELD_DELAY: Duration = Duration::from_millis(1);
 
 /// A set of futures, each with a `Tag` that is returned with its output.
 ///
@@ -124,7 +131,7 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         if self.is_empty() {
             return Poll::Pending;
         }
-        let mut yield_point = YieldPoint::within_poll();
+        let mut yield_at = None;
         // The second pass lets a future that has woken itself finish without a trip through the runtime.
         for _ in 0..2 {
             ready!(self.poll_due(cx));
@@ -132,12 +139,16 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
                 if let Poll::Ready(finished) = self.poll_cell(index) {
                     return Poll::Ready(finished);
                 }
+                // If the set yielded after a future that only waits, a busy neighbour could make the rest time out.
+                if !self.cells[index].signal.is_queued.load(Ordering::Relaxed) {
+                    continue;
+                }
+                let now = Instant::now();
                 // Outside of a task, a future wakes itself when tokio's budget is spent. All others would do the same.
-                if !has_budget_remaining() && self.cells[index].signal.is_queued.load(Ordering::Relaxed) {
+                if !has_budget_remaining() || now > *yield_at.get_or_insert_with(|| now + MAX_YIELD_DELAY) {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                ready!(yield_point.poll_proceed(cx));
             }
         }
         ready!(self.poll_due(cx));
@@ -202,7 +213,6 @@ mod tests {
     use tokio::{task::coop::consume_budget, time::advance};
 
     use super::*;
-    use crate::util::yielding::MAX_BUSY_TIME;
 
     type Set<'a> = RunningFutures<LocalBoxFuture<'a, ()>, usize>;
 
@@ -265,8 +275,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn futures_that_end_at_once_starve_no_earlier_one() {
+    #[tokio::test(start_paused = true)]
+    async fn futures_that_end_at_once_starve_no_earlier_one() {
         let log = RefCell::default();
         let mut set = Set::new();
         (0..32).for_each(|number| set.push(yielding(&log, number, 5), number));
@@ -300,21 +310,35 @@ mod tests {
         assert_eq!((poll(&mut set), set.len()), (Poll::Ready(0), 99));
     }
 
+    /// Makes each poll of `future` take 10 ms of the paused clock.
+    fn slow(mut future: LocalBoxFuture<'_, ()>) -> LocalBoxFuture<'_, ()> {
+        let poll = move |cx: &mut Context<'_>| {
+            advance(Duration::from_millis(10)).now_or_never();
+            future.poll_unpin(cx)
+        };
+        poll_fn(poll).boxed_local()
+    }
+
     // B12, L9
     #[tokio::test(start_paused = true)]
-    async fn futures_that_compute_and_yield_hold_up_their_task_for_a_few_polls_and_take_turns() {
-        let log = RefCell::<Vec<usize>>::default();
-        let mut set = Set::new();
-        for number in 0..100 {
-            let mut future = yielding(&log, number, usize::MAX);
-            let poll = move |cx: &mut Context<'_>| {
-                advance(2 * MAX_BUSY_TIME).now_or_never();
-                future.poll_unpin(cx)
-            };
-            set.push(poll_fn(poll).boxed_local(), number);
+    async fn futures_that_compute_and_yield_hold_up_their_task_for_at_most_two_polls_and_take_turns() {
+        for (quick, polled_at_first) in [(0, 2), (8, 9), (40, 41)] {
+            let log = RefCell::default();
+            let mut set = Set::new();
+            (0..quick).for_each(|number| set.push(yielding(&log, number, usize::MAX), number));
+            (quick..100).for_each(|number| set.push(slow(yielding(&log, number, usize::MAX)), number));
+            assert_eq!((poll(&mut set), log.borrow().len()), (Poll::Pending, polled_at_first));
+            assert_eq!(poll(&mut set), Poll::Pending);
+            assert_eq!(*log.borrow(), (0..polled_at_first + 2).collect::<Vec<_>>());
         }
-        assert_eq!([poll(&mut set), poll(&mut set)], [Poll::Pending; 2]);
-        assert_eq!(*log.borrow(), (0..8).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn futures_that_compute_and_then_wait_are_all_polled_in_one_turn_of_their_task() {
+        let mut set = Set::new();
+        (0..100).for_each(|number| set.push(slow(pending().boxed_local()), number));
+        set.push(async {}.boxed_local(), 100);
+        assert_eq!(poll(&mut set), Poll::Ready(100));
     }
 
     // B12
