@@ -21,6 +21,8 @@ pub(super) mod concurrent;
 mod delivery_fn;
 pub(crate) mod delivery_stream_ext;
 pub(crate) mod fold;
+#[cfg(feature = "glue")]
+pub(crate) mod glue_schemas;
 pub(crate) mod order;
 mod overload_queue;
 pub(crate) mod process;

@@ -14,24 +14,28 @@ use tokio::select;
 use uuid::Uuid;
 
 #[cfg(feature = "cloudwatch-metrics")]
-use crate::cloudwatch::{CloudWatchMetrics, Reporter};
-#[cfg(feature = "object-store-aws")]
-use crate::{archive::s3, util::mutex::lock};
+use crate::monitoring::cloudwatch::{CloudWatchMetrics, Reporter};
 use crate::{
-    aws::config,
+    client::{
+        aws::config,
+        kinesis::{SdkService, Service},
+    },
     config::{
         fan_out::FanOut, limits::check_name, settings::Settings, stream_arn::check_stream, wire_format::WireFormat,
     },
-    connection::{BrokerId, Connection, settings::ConnectionSettings},
+    engine::{
+        connection::{BrokerId, Connection, settings::ConnectionSettings},
+        reading::consumer,
+        state::context::{SubscriptionContext, SubscriptionIdentity},
+    },
     error::KinesisError,
-    kinesis::{SdkService, Service},
     lease::{LeaseStore, MemoryLeaseStore},
     publishing::publisher::Publisher,
-    reading::consumer,
-    state::context::{SubscriptionContext, SubscriptionIdentity},
     subscription::{Subscription, descriptor::KinesisStream, signals::ShutdownListener, start},
     types::close_report::CloseReport,
 };
+#[cfg(feature = "object-store-aws")]
+use crate::{sinks::archive::s3, util::mutex::lock};
 
 /// The configuration of a client: the Kinesis endpoint and credentials, the consumer name, the id of this instance, and
 /// the lease store. Building a broker does no I/O; [`connect`](Self::connect) may.

@@ -15,6 +15,6 @@
 //! ```
 
 pub use crate::{
-    database::contract::run_database,
     lease::contract::{LostAnswer, run, run_long_mark},
+    sinks::database::contract::run_database,
 };

@@ -6,11 +6,14 @@
 use bytes::Bytes;
 
 use crate::{
-    dead_letters, kinesis,
-    wire::{
-        aggregate::{self, UserRecords},
-        envelope,
+    client::{
+        kinesis,
+        wire::{
+            aggregate::{self, UserRecords},
+            envelope,
+        },
     },
+    engine::dead_letters,
 };
 
 /// Checks that an envelope that is decoded and then encoded again decodes to the same headers and payload (S5).
@@ -138,7 +141,7 @@ pub fn dynamodb_row(attributes: &[u8]) {
 ///
 /// Panics if the re-encoded mark lists different records.
 pub fn ack_mark(groups: &[u8]) {
-    crate::state::progress::ack_mark::fuzz::check(&String::from_utf8_lossy(groups));
+    crate::engine::state::progress::ack_mark::fuzz::check(&String::from_utf8_lossy(groups));
 }
 
 /// Checks that a sink's stored state either fails to parse, or survives a write and parse round trip (Z6).
@@ -147,7 +150,7 @@ pub fn ack_mark(groups: &[u8]) {
 ///
 /// Panics if the round trip changes the state.
 pub fn sink_state(state: &[u8]) {
-    crate::database::row_state::fuzz(&String::from_utf8_lossy(state));
+    crate::sinks::database::row_state::fuzz(&String::from_utf8_lossy(state));
 }
 
 /// Checks that an arbitrary PostgreSQL connection string is either rejected or names a host.
@@ -157,5 +160,5 @@ pub fn sink_state(state: &[u8]) {
 /// Panics if a connection string without a host is accepted.
 #[cfg(feature = "postgres")]
 pub fn connection_string(connection: &[u8]) {
-    crate::postgres::connector::fuzz(&String::from_utf8_lossy(connection));
+    crate::client::postgres::connector::fuzz(&String::from_utf8_lossy(connection));
 }

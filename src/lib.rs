@@ -204,52 +204,33 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod adapters;
-#[cfg(feature = "object-store")]
-pub mod archive;
-mod aws;
 mod broker;
-mod budget;
-#[cfg(feature = "cloudwatch-metrics")]
-mod cloudwatch;
+mod client;
 mod config;
-mod connection;
 #[cfg(any(test, feature = "contract"))]
 pub mod contract;
-mod coordination;
-mod database;
-mod dead_letters;
 mod delivery;
+mod engine;
 mod error;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
-#[cfg(feature = "glue")]
-mod glue_schemas;
-mod kinesis;
 mod lease;
+mod monitoring;
 #[cfg(any(feature = "gzip", feature = "json", feature = "zstd"))]
 pub mod payload;
 mod position;
-#[cfg(feature = "postgres")]
-mod postgres;
-#[cfg(feature = "postgres")]
-mod postgres_sink;
 pub mod prelude;
 mod publishing;
-mod reading;
 #[cfg(test)]
 #[path = "../tests/simulation/mod.rs"]
 mod simulation;
-mod state;
-mod status;
+mod sinks;
 mod subscription;
-#[cfg(feature = "metrics")]
-mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod types;
 mod util;
-mod wire;
 
 #[cfg(feature = "dynamodb")]
 pub use aws_sdk_dynamodb::Client as DynamoDbClient;
@@ -258,14 +239,16 @@ pub use bytes::Bytes;
 #[cfg(feature = "postgres")]
 pub use tokio_postgres::{self, Config as PostgresConfig};
 
-#[cfg(feature = "cloudwatch-metrics")]
-pub use crate::cloudwatch::CloudWatchMetrics;
 #[cfg(feature = "glue")]
-pub use crate::glue_schemas::GlueSchemas;
+pub use crate::adapters::glue_schemas::GlueSchemas;
 #[cfg(feature = "dynamodb")]
 pub use crate::lease::DynamoDbLeaseStore;
 #[cfg(feature = "embedded")]
 pub use crate::lease::EmbeddedLeaseStore;
+#[cfg(feature = "cloudwatch-metrics")]
+pub use crate::monitoring::cloudwatch::CloudWatchMetrics;
+#[cfg(feature = "object-store")]
+pub use crate::sinks::archive;
 pub use crate::{
     adapters::{
         batches::{Batches, batch::Batch},
@@ -288,9 +271,8 @@ pub use crate::{
     config::{
         fan_out::FanOut, max_age::TooOld, redelivery::DeadLetterFormat, settings::OnDrop, wire_format::WireFormat,
     },
-    database::{SinkDatabase, fault::DatabaseFault, sink::DatabaseSink},
-    dead_letters::dead_letter::DeadLetter,
     delivery::{AckSet, Acker, Delivery, TryMapError, commit_all, lease_handle::LeaseToken},
+    engine::dead_letters::dead_letter::DeadLetter,
     error::{
         ErrorClass, KinesisError,
         service::{Action, FailureKind, ServiceFailure, StoreError, StoreErrorKind},
@@ -298,6 +280,13 @@ pub use crate::{
     lease::{
         Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Renewal, Seen, StoreFuture, Take,
         UnreadableLease, Write,
+    },
+    monitoring::status::{
+        health::{Health, HealthLimits, Stall},
+        stats::{
+            ErrorCounts, LeaseCounts, OngoingFailure, ShardState, ShardStats, SinkFailure, SubscriptionState,
+            SubscriptionStats,
+        },
     },
     position::{
         Checkpoint, KinesisPosition,
@@ -312,13 +301,7 @@ pub use crate::{
         sink::PublishSink,
         stats::{PublishFailures, PublishStats},
     },
-    status::{
-        health::{Health, HealthLimits, Stall},
-        stats::{
-            ErrorCounts, LeaseCounts, OngoingFailure, ShardState, ShardStats, SinkFailure, SubscriptionState,
-            SubscriptionStats,
-        },
-    },
+    sinks::database::{SinkDatabase, fault::DatabaseFault, sink::DatabaseSink},
     subscription::{
         Subscription, Tolerant, close::Closer, descriptor::KinesisStream, pause::Pauser, seek::Seeker,
         stats_handle::StatsHandle,
@@ -334,7 +317,7 @@ pub use crate::{
     },
 };
 #[cfg(feature = "postgres")]
-pub use crate::{lease::PostgresLeaseStore, postgres_sink::PostgresSink};
+pub use crate::{lease::PostgresLeaseStore, sinks::postgres::PostgresSink};
 
 #[cfg(all(
     test,

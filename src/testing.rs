@@ -41,7 +41,7 @@ pub use self::{
     subscription::{TestSubscription, error},
     verdicts::{VerdictHandle, Verdicts},
 };
-pub use crate::state::verdicts::Verdict;
+pub use crate::engine::state::verdicts::Verdict;
 use crate::{Batch, Bytes};
 
 mod deliveries;

@@ -11,8 +11,7 @@ use std::{
 use crate::{
     config::redelivery::NackReason,
     delivery::{acker::Acker, commit_all::wait_for_checkpoints, lease_handle::LeaseToken},
-    error::KinesisError,
-    state::{
+    engine::state::{
         failures::{
             breaker::FailedAttempt,
             evidence::{FailureTick, ObservedSuccess, UserFunction},
@@ -27,7 +26,8 @@ use crate::{
         shard::{Shard, SinkProbeOutcome},
         verdicts::OpenVerdict,
     },
-    status::warnings::{WarningCause, log_failure},
+    error::KinesisError,
+    monitoring::status::warnings::{WarningCause, log_failure},
     types::{commit::Commit, sink_position::SinkPosition},
     util::mutex::lock,
 };

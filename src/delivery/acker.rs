@@ -22,13 +22,13 @@ use crate::{
         record_box::RecordBox,
         shard_handle::ShardHandle,
     },
-    error::KinesisError,
-    state::{
+    engine::state::{
         failures::nack::{Disposition, Nack},
         progress::stage::ResequenceStage,
         queues::due_drops::{DueDrop, HeldDelivery},
         shard::PendingCommit,
     },
+    error::KinesisError,
     types::commit::Commit,
     util::{mutex::lock, yielding::yield_outside_of_tasks},
 };

@@ -6,11 +6,11 @@ use futures::future::try_join_all;
 
 use crate::{
     delivery::acker::Acker,
-    error::KinesisError,
-    state::{
+    engine::state::{
         progress::tracker::RecordId,
         shard::{PendingCommit, Shard},
     },
+    error::KinesisError,
     types::commit::Commit,
 };
 

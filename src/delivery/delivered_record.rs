@@ -26,7 +26,7 @@ use crate::{
         probe::Probe,
         shard_handle::ShardHandle,
     },
-    state::{
+    engine::state::{
         failures::{
             evidence::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
             nack::{Disposition, Nack, decide},

@@ -9,7 +9,7 @@ use crate::{
         timing::{MAX_OUTAGE_BACKOFF, REPEAT_PROBE_INTERVAL},
     },
     delivery::delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation},
-    state::{
+    engine::state::{
         failures::{
             breaker::{AttemptExemption, FailedAttempt},
             evidence::{FailureHistory, UserFunction},

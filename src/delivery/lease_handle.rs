@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use crate::{
-    state::{
+    engine::state::{
         progress::{assignment::Assignment, tracker::RecordId},
         shard::Shard,
     },

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     config::redelivery::NackReason,
     delivery::part_stages::{PartRank, PartStages},
-    state::{
+    engine::state::{
         failures::{
             evidence::FailureHistory,
             nack::{Disposition, Nack},

@@ -1,6 +1,6 @@
 //! Tracks the resequencing stages of a split record's open parts, and the order of the parts (A12). The logic is pure.
 
-use crate::state::progress::stage::ResequenceStage;
+use crate::engine::state::progress::stage::ResequenceStage;
 
 /// Counts a split record's open (unsettled) parts at each stage.
 #[derive(Debug, Default)]

@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 use crate::{
     config::position_sink::PositionSink,
     delivery::record::Delivery,
-    position::sink::coverage::{BatchFacts, BatchShape, PositionCoverage, ScanEnd, UnsettledLocation, blocks_in_order},
-    state::{
+    engine::state::{
         progress::{
             stage::ResequenceStage,
             tracker::{BlockingRecord, RecordId},
         },
         shard::GenerationOver,
     },
+    position::sink::coverage::{BatchFacts, BatchShape, PositionCoverage, ScanEnd, UnsettledLocation, blocks_in_order},
     types::sink_position::SinkPosition,
 };
 

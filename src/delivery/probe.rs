@@ -1,7 +1,7 @@
 //! An acknowledged record that is delivered again to test the user's function (B3).
 //!
-//! **A probe settles nothing.** Its [`RecordId`](crate::state::progress::tracker::RecordId) is never open, so its
-//! outcome reaches only the circuit breaker.
+//! **A probe settles nothing.** Its [`RecordId`](crate::engine::state::progress::tracker::RecordId) is never open, so
+//! its outcome reaches only the circuit breaker.
 //!
 //! **A probe goes no further than it has to.** A library step drops it once it has passed the function under test, and
 //! so does every fold, `AckSet` and sink that stores positions.
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::{
     config::position_sink::PositionSink,
     delivery::{delivered_record::DeliveredRecord, record::Delivery},
-    state::{
+    engine::state::{
         failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
         progress::{
             stage::{ResequenceStage, StepId},

@@ -12,7 +12,6 @@ use tracing::Span;
 
 use crate::{
     config::{max_age::TooOld, position_sink::PositionSink, redelivery::NackReason},
-    dead_letters::dead_letter::DeadLetter,
     delivery::{
         acker::{Acker, StageArrival},
         delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation, SplitRecord},
@@ -22,22 +21,25 @@ use crate::{
         record_box::RecordBox,
         shard_handle::ShardHandle,
     },
+    engine::{
+        dead_letters::dead_letter::DeadLetter,
+        state::{
+            failures::{
+                evidence::{FailureHistory, UserFunction},
+                nack::{Disposition, Nack},
+            },
+            progress::{
+                settlement::{OutcomeWatch, SettlementNotifier, TrackedOutcome},
+                stage::{ResequenceStage, StepId},
+                tracker::RecordId,
+            },
+            queues::events::NackedRecord,
+            shard::{ProbeLease, Shard},
+            traces,
+        },
+    },
     error::KinesisError,
     position::KinesisPosition,
-    state::{
-        failures::{
-            evidence::{FailureHistory, UserFunction},
-            nack::{Disposition, Nack},
-        },
-        progress::{
-            settlement::{OutcomeWatch, SettlementNotifier, TrackedOutcome},
-            stage::{ResequenceStage, StepId},
-            tracker::RecordId,
-        },
-        queues::events::NackedRecord,
-        shard::{ProbeLease, Shard},
-        traces,
-    },
     types::{
         commit::Commit,
         extended_sequence_number::ExtendedSequenceNumber,

@@ -7,11 +7,13 @@ use tokio::time::{Duration, Instant};
 
 pub(crate) use crate::delivery::{part_stages::PartRank, step::OpenReadGuard};
 use crate::{
-    budget::WaitingBytesGuard,
     delivery::{acker::Acker, delivered_record::SplitRecord},
+    engine::{
+        budget::WaitingBytesGuard,
+        state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::RecordId, shard::Shard},
+    },
     lease::Lease,
     position::{Checkpoint, Origin},
-    state::{context::SubscriptionContext, lifecycle::CloseCause, progress::tracker::RecordId, shard::Shard},
     types::id::{SequenceNumber, ShardId},
 };
 

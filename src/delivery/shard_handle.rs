@@ -6,20 +6,22 @@ use tokio::time::{Duration, Instant};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    budget::ShardCount,
     config::{redelivery::NackReason, settings::Settings},
-    error::KinesisError,
-    state::{
-        failures::{evidence::StepCall, probes::DeliveryFilter},
-        progress::{
-            assignment::{Assignment, AssignmentStatus},
-            settlement::RecordKey,
-            stage::{ResequenceStage, SinkId, StepId},
-            tracker::{BlockingRecord, PositionLimit, RecordId},
+    engine::{
+        budget::ShardCount,
+        state::{
+            failures::{evidence::StepCall, probes::DeliveryFilter},
+            progress::{
+                assignment::{Assignment, AssignmentStatus},
+                settlement::RecordKey,
+                stage::{ResequenceStage, SinkId, StepId},
+                tracker::{BlockingRecord, PositionLimit, RecordId},
+            },
+            shard::{GenerationOver, Shard},
+            watchdog::{failed_records::AttemptFailure, subscription_watch::IntendedWaits, waits::WaitingAdapter},
         },
-        shard::{GenerationOver, Shard},
-        watchdog::{failed_records::AttemptFailure, subscription_watch::IntendedWaits, waits::WaitingAdapter},
     },
+    error::KinesisError,
     types::{
         id::{SequenceNumber, ShardId},
         sink_position::SinkPosition,

@@ -43,7 +43,6 @@ mod step_retries;
 mod watched_calls;
 
 pub(crate) use crate::{
-    budget::{ShardCount, SharedLimitUsage},
     delivery::{
         acker::StageArrival,
         commit_all::ack_all,
@@ -65,16 +64,19 @@ pub(crate) use crate::{
             watched_calls::WatchedCalls,
         },
     },
-    state::{
-        failures::{evidence::StepCall, nack::Nack, panics::PanicPayload},
-        progress::{
-            assignment::{Assignment, AssignmentStatus},
-            settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},
-            stage::{ResequenceStage, SinkId, StepId},
-            tracker::{BlockingRecord, RecordId, RecordPosition},
+    engine::{
+        budget::{ShardCount, SharedLimitUsage},
+        state::{
+            failures::{evidence::StepCall, nack::Nack, panics::PanicPayload},
+            progress::{
+                assignment::{Assignment, AssignmentStatus},
+                settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},
+                stage::{ResequenceStage, SinkId, StepId},
+                tracker::{BlockingRecord, RecordId, RecordPosition},
+            },
+            shard::ChunkFit,
+            waiting_shards::ShardWait,
+            watchdog::{chunk_calls::CallLimit, waits::WaitingAdapter},
         },
-        shard::ChunkFit,
-        waiting_shards::ShardWait,
-        watchdog::{chunk_calls::CallLimit, waits::WaitingAdapter},
     },
 };

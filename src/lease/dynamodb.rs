@@ -39,7 +39,7 @@ use self::{
     table::Table,
 };
 use crate::{
-    aws::config::{self, AwsOverrides},
+    client::aws::config::{self, AwsOverrides},
     error::KinesisError,
     error::service::StoreError,
     lease::{Consistency, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},

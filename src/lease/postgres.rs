@@ -1,7 +1,7 @@
 //! A lease store on a PostgreSQL table, which the instances of a consumer share.
 //!
 //! Read in this order: `table` (the statements) and `row` (the row format). Connections are handled in
-//! [`crate::postgres`].
+//! [`crate::client::postgres`].
 //!
 //! **Each write is one statement, conditional on epoch and counter.** An abandoned write that arrives after a later
 //! write therefore has an outdated counter, and is refused. The store caches the counter of each lease that it has
@@ -26,9 +26,9 @@ mod table;
 
 use self::table::{RowChange, SqlTable};
 use crate::{
+    client::postgres::address::Address,
     error::{KinesisError, service::StoreError},
     lease::{Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, StoreFuture, Take, Write},
-    postgres::address::Address,
     util::mutex::lock,
 };
 

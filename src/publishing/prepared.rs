@@ -2,7 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::{error::KinesisError, kinesis::BatchWriter, publishing::record::Outgoing, wire::envelope};
+use crate::{
+    client::{kinesis::BatchWriter, wire::envelope},
+    error::KinesisError,
+    publishing::record::Outgoing,
+};
 
 /// The approximate memory that a record uses in addition to its data and key, in bytes.
 const RECORD_OVERHEAD: usize = 256;

@@ -6,7 +6,7 @@ use futures::future::join;
 use tokio::sync::oneshot;
 
 use crate::{
-    connection::Connection,
+    engine::connection::Connection,
     error::KinesisError,
     publishing::{
         completion::Completion,

@@ -21,8 +21,8 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
+    client::kinesis::{ListedShard, Service, listing_pages::ListingPages},
     error::service::ServiceFailure,
-    kinesis::{ListedShard, Service, listing_pages::ListingPages},
     publishing::{
         accumulator::{PutRequest, PutResponse},
         meter::PublishMeter,
@@ -44,7 +44,11 @@ pub(super) fn run(shared: Arc<SinkShared>) -> impl Future<Output = ()> + Send + 
         let sink = Arc::clone(&shared);
         let snapshot = move || {
             let stats = sink.stats();
-            crate::cloudwatch::SenderStats { failed: stats.failed, in_flight: stats.in_flight, oldest: stats.oldest }
+            crate::monitoring::cloudwatch::SenderStats {
+                failed: stats.failed,
+                in_flight: stats.in_flight,
+                oldest: stats.oldest,
+            }
         };
         reporter.watch_sender(&shared.stream, Box::new(snapshot))
     });
@@ -62,7 +66,7 @@ struct Sender {
     shared: Arc<SinkShared>,
     meter: PublishMeter,
     #[cfg(feature = "cloudwatch-metrics")]
-    _watched: Option<crate::cloudwatch::WatchedSender>,
+    _watched: Option<crate::monitoring::cloudwatch::WatchedSender>,
 }
 
 impl Sender {

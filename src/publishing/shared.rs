@@ -21,13 +21,13 @@ use tokio::{
 
 use super::{admission::AdmissionWaitId, error::PublishError, prepared::PreparedRecord, stats::PublishStats};
 use crate::{
-    connection::{
+    client::kinesis::Service,
+    delivery::relayed::keep_read_open,
+    engine::connection::{
         Connection,
         sinks::{FlushFuture, FlushOnShutdown},
     },
-    delivery::relayed::keep_read_open,
     error::{KinesisError, chain::ErrorChain},
-    kinesis::Service,
     publishing::{
         completion::Completion,
         options::PublishTo,

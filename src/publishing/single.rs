@@ -10,9 +10,9 @@ use tracing::Instrument;
 
 use super::{prepared::PreparedRecord, stats::PublishStats};
 use crate::{
-    connection::Connection,
+    client::kinesis::Service,
+    engine::connection::Connection,
     error::KinesisError,
-    kinesis::Service,
     publishing::{
         accumulator::{Accumulator, PublishRules, PutRequest},
         meter::PublishMeter,
@@ -47,8 +47,11 @@ pub(super) async fn publish(
     #[cfg(feature = "cloudwatch-metrics")]
     let watched = connection.reporter.get().and_then(|reporter| {
         let accepted = Instant::now();
-        let snapshot =
-            move || crate::cloudwatch::SenderStats { failed: 0, in_flight: 1, oldest: Some(accepted.elapsed()) };
+        let snapshot = move || crate::monitoring::cloudwatch::SenderStats {
+            failed: 0,
+            in_flight: 1,
+            oldest: Some(accepted.elapsed()),
+        };
         reporter.watch_sender(&stream, Box::new(snapshot))
     });
     let published = sending.send(connection, &*service, &stream).instrument(span).await?;

@@ -1,11 +1,11 @@
 //! The context that a sink stores with each record until the record has a result.
 
 use crate::{
-    budget::WaitingBytesGuard,
     delivery::{
         Acker,
         relayed::{OpenReadGuard, count_waiting_bytes},
     },
+    engine::budget::WaitingBytesGuard,
     publishing::{admission::Reservation, completion::Completion, pending_record::PendingRecord, unreported::HandleId},
 };
 

@@ -1,7 +1,7 @@
 //! Warnings that a sink is slower or more expensive than its user expects, or leaves records unsent.
 
 use crate::{
-    connection::Connection,
+    engine::connection::Connection,
     error::{chain::ErrorChain, service::ServiceFailure},
 };
 

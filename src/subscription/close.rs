@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::{state::context::SubscriptionContext, types::close_report::CloseReport};
+use crate::{engine::state::context::SubscriptionContext, types::close_report::CloseReport};
 
 /// A handle that closes a subscription, from inside its pipeline or from anywhere else. Cheap to clone. To close on a
 /// signal, use [`KinesisBroker::close_on_signals`](crate::KinesisBroker::close_on_signals).

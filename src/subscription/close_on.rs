@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::select;
 
 use super::{signals::ShutdownListener, stream::Subscription};
-use crate::{error::KinesisError, state::lifecycle::CloseCause};
+use crate::{engine::state::lifecycle::CloseCause, error::KinesisError};
 
 impl Subscription {
     /// Closes the subscription gracefully when `signal` completes.

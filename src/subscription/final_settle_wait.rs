@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
-    state::shard::UnsettledSummary,
+    engine::state::shard::UnsettledSummary,
 };
 
 /// The last observed summary of unsettled records, and the time since which it has not changed.

@@ -7,10 +7,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     config::timing::RETENTION_GRACE,
+    engine::state::{context::SubscriptionContext, lifecycle::CloseCause, shard::Shards, snapshot::snapshot},
     error::KinesisError,
     lease::{Lease, marks},
     position::{KinesisPosition, service_now::ServiceNow},
-    state::{context::SubscriptionContext, lifecycle::CloseCause, shard::Shards, snapshot::snapshot},
 };
 
 /// The period for which a stream has records, as of the start of a subscription.

@@ -23,12 +23,14 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::{
     delivery::Delivery,
-    error::KinesisError,
-    reading::read_ahead::PageStream,
-    state::{
-        page::{Page, page_entry::PageEntry},
-        shard::{ClockReading, DeliveryDecision, Shard, UnresolvedCause},
+    engine::{
+        reading::read_ahead::PageStream,
+        state::{
+            page::{Page, page_entry::PageEntry},
+            shard::{ClockReading, DeliveryDecision, Shard, UnresolvedCause},
+        },
     },
+    error::KinesisError,
 };
 
 /// The item type of a subscription.

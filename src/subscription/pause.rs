@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
-    state::{context::SubscriptionContext, shard::Shards},
+    engine::state::{context::SubscriptionContext, shard::Shards},
     types::id::ShardId,
 };
 

@@ -15,12 +15,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     delivery::{Delivery, probe::Probe},
-    reading::reread::read_record,
-    state::{
-        context::SubscriptionContext,
-        failures::{evidence::UserFunction, evidence_wait::ProbeRequest},
-        progress::tracker::AckedRecord,
-        shard::{ProbeLease, Shard, Shards},
+    engine::{
+        reading::reread::read_record,
+        state::{
+            context::SubscriptionContext,
+            failures::{evidence::UserFunction, evidence_wait::ProbeRequest},
+            progress::tracker::AckedRecord,
+            shard::{ProbeLease, Shard, Shards},
+        },
     },
     types::{id::ShardId, record::RetainedRecord},
     util::mutex::lock,

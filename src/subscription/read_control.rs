@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use crate::state::context::SubscriptionContext;
+use crate::engine::state::context::SubscriptionContext;
 
 /// The handle through which `batches` adjusts how its subscription reads.
 #[derive(Debug)]

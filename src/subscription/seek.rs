@@ -5,8 +5,9 @@ use std::{fmt, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    coordination::coordinator::SeekRequest, error::KinesisError, position::KinesisPosition,
-    state::context::SubscriptionContext,
+    engine::{coordination::coordinator::SeekRequest, state::context::SubscriptionContext},
+    error::KinesisError,
+    position::KinesisPosition,
 };
 
 /// A handle that repositions a running subscription: backward to read records again, or forward to skip records. Cheap

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::{
     config::timing::SIGNAL_DEBOUNCE,
+    engine::state::{context::SubscriptionContext, lifecycle::CloseCause},
     error::KinesisError,
-    state::{context::SubscriptionContext, lifecycle::CloseCause},
     util::{mutex::lock, signals, watched::Watched},
 };
 

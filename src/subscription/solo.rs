@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::{
     config::timing::SOLO_WAIT_LIMIT,
     delivery::{probe::Probe, step::next_recheck},
-    state::{
+    engine::state::{
         progress::tracker::RecordId,
         queues::events::NackedRecord,
         shard::{Shard, Shards},

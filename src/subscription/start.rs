@@ -10,30 +10,32 @@ use tokio::{
 
 use super::{seek::Seeker, stream::Subscription};
 #[cfg(feature = "metrics")]
-use crate::telemetry;
+use crate::engine::telemetry;
 use crate::{
-    config::stream_arn::StreamArn,
-    coordination::{
-        coordinator::{self, StreamStartInfo},
-        first_read::{UNREAD_TABLE_THRESHOLD, endpoints, log_unread_table},
-        renewer,
+    client::kinesis::{
+        StreamSize, StreamStatus, StreamSummary,
+        describe_limiter::{DescribeLimiter, DescribeOutcome, MAX_RETRY_DELAY, retry_delays},
     },
-    dead_letters,
+    config::stream_arn::StreamArn,
+    engine::{
+        coordination::{
+            coordinator::{self, StreamStartInfo},
+            first_read::{UNREAD_TABLE_THRESHOLD, endpoints, log_unread_table},
+            renewer,
+        },
+        dead_letters,
+        reading::consumer,
+        state::{context::SubscriptionContext, job::JobStart, shard::Shards, watchdog},
+    },
     error::{
         KinesisError,
         chain::{ErrorChain, root_cause},
         service::{Action, FailureKind, ServiceFailure, StoreErrorKind},
         work::Recovery,
     },
-    kinesis::{
-        StreamSize, StreamStatus, StreamSummary,
-        describe_limiter::{DescribeLimiter, DescribeOutcome, MAX_RETRY_DELAY, retry_delays},
-    },
     lease::{Lease, Leases},
+    monitoring::status::warnings::{WarningCause, log_failure},
     position::{StartSettings, service_now::ServiceNow, stop::StopPoint},
-    reading::consumer,
-    state::{context::SubscriptionContext, job::JobStart, shard::Shards, watchdog},
-    status::warnings::{WarningCause, log_failure},
     subscription::job_start::{RetentionWindow, start_deadline},
     types::close_report::CloseReport,
     util::{clock, timer::notify_if_slow},

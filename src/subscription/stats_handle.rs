@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use crate::{
-    state::{context::SubscriptionContext, shard::Shards, snapshot::snapshot},
-    status::stats::SubscriptionStats,
+    engine::state::{context::SubscriptionContext, shard::Shards, snapshot::snapshot},
+    monitoring::status::stats::SubscriptionStats,
 };
 
 /// A handle that takes snapshots of a subscription's statistics from anywhere. It is cheap to clone, and can outlive

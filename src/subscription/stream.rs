@@ -20,22 +20,24 @@ use crate::{
         Delivery,
         step::poll_scope::{self, StepRegistration},
     },
-    error::{ErrorClass, KinesisError},
-    reading::read_ahead::PageStream,
-    state::{
-        context::SubscriptionContext,
-        failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
-        job::RangeProgress,
-        lifecycle::CloseCause,
-        progress::stage::ResequenceStage,
-        queues::{
-            due_drops::DueDrop,
-            events::{NackedRecord, Redelivery, SubscriptionEvent},
+    engine::{
+        reading::read_ahead::PageStream,
+        state::{
+            context::SubscriptionContext,
+            failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
+            job::RangeProgress,
+            lifecycle::CloseCause,
+            progress::stage::ResequenceStage,
+            queues::{
+                due_drops::DueDrop,
+                events::{NackedRecord, Redelivery, SubscriptionEvent},
+            },
+            shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnresolvedCause, UnsettledSummary},
+            watchdog::subscription_watch::IntendedWaits,
         },
-        shard::{ClockReading, DeliveryDecision, Recipient, Shard, Shards, UnresolvedCause, UnsettledSummary},
-        watchdog::subscription_watch::IntendedWaits,
     },
-    status::stats::SubscriptionStats,
+    error::{ErrorClass, KinesisError},
+    monitoring::status::stats::SubscriptionStats,
     subscription::{
         close::Closer,
         coop_yield::CoopYield,

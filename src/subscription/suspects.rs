@@ -28,12 +28,14 @@ use crate::{
         },
     },
     delivery::{Delivery, probe::Probe, step::next_recheck},
-    reading::reread::read_record,
-    state::{
-        context::SubscriptionContext,
-        failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
-        progress::{stage::ResequenceStage, tracker::AckedRecord},
-        shard::{Shard, Shards, SinkProbeOutcome, Suspect, TurnStep},
+    engine::{
+        reading::reread::read_record,
+        state::{
+            context::SubscriptionContext,
+            failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
+            progress::{stage::ResequenceStage, tracker::AckedRecord},
+            shard::{Shard, Shards, SinkProbeOutcome, Suspect, TurnStep},
+        },
     },
     util::mutex::lock,
 };

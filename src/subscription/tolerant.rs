@@ -13,7 +13,7 @@ use super::{close::Closer, pause::Pauser, seek::Seeker, stats_handle::StatsHandl
 use crate::{
     delivery::{Delivery, step::poll_scope},
     error::KinesisError,
-    status::stats::SubscriptionStats,
+    monitoring::status::stats::SubscriptionStats,
 };
 
 /// A subscription that passes the errors that the library handles to a function: see [`Subscription::tolerant_with`].

@@ -13,15 +13,17 @@ use super::{
 };
 use crate::{
     config::settings::Settings,
-    coordination::renewer,
     delivery::Delivery,
+    engine::{
+        coordination::renewer,
+        state::{
+            context::{SubscriptionContext, SubscriptionIdentity},
+            lifecycle::CloseCause,
+            shard::{ClockReading, DeliveryDecision, OpenCause, Shard, Shards},
+        },
+    },
     lease::{LeaseStore, MemoryLeaseStore, Take, Write},
     position::Checkpoint,
-    state::{
-        context::{SubscriptionContext, SubscriptionIdentity},
-        lifecycle::CloseCause,
-        shard::{ClockReading, DeliveryDecision, OpenCause, Shard, Shards},
-    },
 };
 
 /// Returns the identity of a test delivery or subscription on `stream`. The consumer and the owner are both `test`.

@@ -17,18 +17,20 @@ use tokio::time::Instant;
 
 use super::{item::TestItem, record::TestRecord};
 use crate::{
-    dead_letters::dead_letter::DeadLetter,
-    error::{
-        ErrorClass, KinesisError,
-        service::{Action, FailureKind, ServiceFailure},
-    },
-    kinesis::{
+    client::kinesis::{
         ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutBatch,
         PutEntry, PutReceipt, PutResults, RawRecord, RegisteredConsumer, Service, ServiceFuture, ServiceTime,
         ShardIteratorResponse, StreamSize, StreamStatus, StreamSummary, StreamUpdate, SubscribeResponse,
     },
+    engine::{
+        dead_letters::dead_letter::DeadLetter,
+        state::{context::SubscriptionContext, verdicts::VerdictKey},
+    },
+    error::{
+        ErrorClass, KinesisError,
+        service::{Action, FailureKind, ServiceFailure},
+    },
     position::Origin,
-    state::{context::SubscriptionContext, verdicts::VerdictKey},
     types::id::ShardId,
     util::{clock, mutex::lock},
 };

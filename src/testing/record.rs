@@ -5,13 +5,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 
 use crate::{
-    kinesis::RawRecord,
+    client::{kinesis::RawRecord, wire::envelope},
     types::{
         id::{SequenceNumber, ShardId},
         record::{Headers, RetainedRecord},
     },
     util::clock,
-    wire::envelope,
 };
 
 /// The shard of a record for which the test sets no shard.

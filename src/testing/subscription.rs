@@ -7,6 +7,7 @@ use futures::{FutureExt, future::BoxFuture};
 
 use super::{deliveries::identity, item::TestItem, kinesis::ScriptedKinesis, verdicts::Verdicts};
 use crate::{
+    engine::state::context::SubscriptionContext,
     error::{
         ErrorClass, KinesisError,
         chain::ErrorChain,
@@ -14,7 +15,6 @@ use crate::{
     },
     lease::MemoryLeaseStore,
     position::KinesisPosition,
-    state::context::SubscriptionContext,
     subscription::{Subscription, descriptor::KinesisStream, start},
     types::id::ShardId,
 };

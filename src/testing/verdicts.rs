@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use super::kinesis::ScriptedKinesis;
-use crate::{
+use crate::engine::{
     dead_letters::dead_letter::DeadLetter,
     state::{
         context::SubscriptionContext,

@@ -6,36 +6,35 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The folders of the crate, the lowest first, as in ARCHITECTURE.md.
+/// The layers of the crate, the lowest first, as in ARCHITECTURE.md.
 const ORDER: &[&str] = &[
     "util",
     "types",
     "error",
-    "budget",
-    "wire",
     "payload",
     "position",
     "config",
-    "status",
-    "cloudwatch",
-    "aws",
-    "kinesis",
-    "postgres",
+    "monitoring::status",
+    "monitoring::cloudwatch",
+    "client::wire",
+    "client::aws",
+    "client::kinesis",
+    "client::postgres",
     "lease",
-    "state",
-    "connection",
-    "dead_letters",
-    "reading",
+    "engine::budget",
+    "engine::state",
+    "engine::connection",
+    "engine::telemetry",
+    "engine::dead_letters",
+    "engine::reading",
+    "engine::coordination",
     "delivery",
-    "coordination",
     "publishing",
-    "telemetry",
     "subscription",
     "adapters",
-    "glue_schemas",
-    "archive",
-    "database",
-    "postgres_sink",
+    "sinks::archive",
+    "sinks::database",
+    "sinks::postgres",
     "contract",
     "broker",
     "testing",
@@ -43,48 +42,48 @@ const ORDER: &[&str] = &[
     "fuzzing",
 ];
 
+/// The files that only declare the layers below them.
+const INDEXES: &[&str] = &["lib", "monitoring", "client", "engine", "sinks"];
+
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let files = entries.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
     files.filter(|file| file.extension().is_some_and(|ending| ending == "rs")).collect()
 }
 
-/// The top-level module of a file.
-fn module(file: &Path, src: &Path) -> String {
-    let first = file.strip_prefix(src).unwrap().components().next().unwrap();
-    Path::new(&first).with_extension("").to_string_lossy().into_owned()
+fn module_path(file: &Path, src: &Path) -> String {
+    let path = file.strip_prefix(src).unwrap().with_extension("");
+    path.iter().map(|part| part.to_str().unwrap()).collect::<Vec<_>>().join("::")
 }
 
-/// The top-level modules that a file imports with `use crate::`, except in tests.
+/// The place in [`ORDER`] of the layer that a path is in.
+fn rank(path: &str) -> Option<usize> {
+    ORDER.iter().position(|layer| format!("{path}::").starts_with(&format!("{layer}::")))
+}
+
+/// The paths that a file imports with `use crate::`, except in tests.
 fn imports(text: &str) -> BTreeSet<String> {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
     let mut found = BTreeSet::new();
-    for import in code.split("\nuse crate::").skip(1).map(|rest| rest.split(';').next().unwrap()) {
-        let Some(group) = import.strip_prefix('{') else {
-            found.insert(import.split("::").next().unwrap().trim().to_owned());
-            continue;
-        };
-        let mut depth = 0;
-        let mut name = String::new();
-        for letter in group.chars() {
-            match letter {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                ',' if depth == 0 => {
-                    found.insert(name.split("::").next().unwrap().trim().to_owned());
-                    name.clear();
-                }
-                _ if depth == 0 => name.push(letter),
-                _ => {}
+    for import in code.split("\nuse crate::").skip(1).map(|rest| rest.split_inclusive(';').next().unwrap()) {
+        let mut groups = Vec::new();
+        for piece in import.split_inclusive(['{', '}', ',', ';']) {
+            let (name, end) = piece.split_at(piece.len() - 1);
+            match (name.trim(), end) {
+                (group, "{") => groups.push(group),
+                ("", _) => {}
+                (name, _) => found.extend([groups.concat() + name]),
+            }
+            if end == "}" {
+                groups.pop();
             }
         }
-        found.insert(name.split("::").next().unwrap().trim().to_owned());
     }
-    found.into_iter().filter(|name| ORDER.contains(&name.as_str())).collect()
+    found
 }
 
 /// The modules of the engine. Holders of records reach them through `delivery::step`.
-const ENGINE: &[&str] = &["budget", "state", "reading", "coordination", "dead_letters", "kinesis", "lease"];
+const ENGINE: &[&str] = &["engine", "kinesis", "lease"];
 
 /// The modules of the engine that a file names in any path, and its calls that return the state of a subscription.
 fn engine_paths(text: &str) -> Vec<&'static str> {
@@ -99,7 +98,7 @@ fn engine_paths(text: &str) -> Vec<&'static str> {
 fn holders() -> Vec<PathBuf> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
     let mut holders = sources(&src);
-    holders.retain(|file| ["adapters", "archive", "database", "postgres_sink"].contains(&module(file, &src).as_str()));
+    holders.retain(|file| ["adapters", "sinks"].iter().any(|folder| module_path(file, &src).starts_with(folder)));
     assert!(holders.len() > 20, "{holders:?}");
     holders
 }
@@ -107,10 +106,10 @@ fn holders() -> Vec<PathBuf> {
 #[test]
 fn holders_of_records_know_nothing_of_the_engine() {
     assert_eq!(
-        engine_paths("use crate::{\n    budget::Bytes,\n};\nfn f(_: crate::state::Shard) {}"),
-        ["budget", "state"]
+        engine_paths("use crate::{\n    engine::budget::Bytes,\n};\nfn f(_: crate::lease::Take) {}"),
+        ["engine", "lease"]
     );
-    assert_eq!(engine_paths("// state::Shard\nlet state = source.context();"), ["context()"]);
+    assert_eq!(engine_paths("// engine::state::Shard\nlet state = source.context();"), ["context()"]);
     for file in holders() {
         assert_eq!(engine_paths(&fs::read_to_string(&file).unwrap()), [""; 0], "{}", file.display());
     }
@@ -135,15 +134,19 @@ fn steps_reach_their_subscriptions_only_through_their_input() {
 #[test]
 fn every_module_imports_only_from_lower_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
-    let rank = |name: &str| ORDER.iter().position(|module| *module == name);
+    assert_eq!(
+        imports("\nuse crate::{\n    client::{aws, kinesis::{A, B}},\n    util::C,\n};\nuse crate::lease;"),
+        ["client::aws", "client::kinesis::A", "client::kinesis::B", "lease", "util::C"].map(String::from).into()
+    );
     let mut upwards = Vec::new();
-    for file in sources(&src).into_iter().filter(|file| !file.ends_with("lib.rs")) {
-        let own = module(&file, &src);
+    for file in sources(&src) {
+        let own = module_path(&file, &src);
+        if INDEXES.contains(&own.as_str()) {
+            continue;
+        }
         let own_rank = rank(&own).unwrap_or_else(|| panic!("{own} has no place in the order"));
-        let above = imports(&fs::read_to_string(&file).unwrap());
-        upwards.extend(
-            above.into_iter().filter(|name| rank(name) > Some(own_rank)).map(|name| format!("{own} -> {name}")),
-        );
+        let above = imports(&fs::read_to_string(&file).unwrap()).into_iter().filter(|path| rank(path) > Some(own_rank));
+        upwards.extend(above.map(|path| format!("{own} -> {path}")));
     }
     assert_eq!(upwards, Vec::<String>::new());
 }

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt, StreamBody};
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::{
-    aws::{
+    client::aws::{
         canned::Canned,
         http_clients::{CALL_SILENCE_THRESHOLD, pool::ClientPool},
     },

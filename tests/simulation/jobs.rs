@@ -14,12 +14,11 @@ use tokio::time::{Duration, sleep, timeout};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, Subscription,
     TryChunkStreamExt,
-    archive::Archive,
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{Harness, millis, reliable, seconds},
         pipelines::steps::{Bucket, Item, Items, Transactions, files, items},
     },
+    sinks::{archive::Archive, database::recovery::FaultKind},
     util::mutex::lock,
 };
 

@@ -8,8 +8,8 @@ use tokio::time::Duration;
 use super::model::put_service::PutService;
 
 use crate::{
+    client::kinesis::PutEntry,
     error::KinesisError,
-    kinesis::PutEntry,
     publishing::{
         error::PublishError,
         options::PublishTo,

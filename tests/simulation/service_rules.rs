@@ -16,10 +16,9 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::{
     ConnectedKinesisBroker, KinesisBroker, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
-    aws::canned::Canned,
+    client::{aws::canned::Canned, wire::aggregate::encode_with_keys},
     simulation::model::harness::{CapturedLogs, Harness, seconds},
     util::mutex::lock,
-    wire::aggregate::encode_with_keys,
 };
 
 const AUTO: &str = "kinesis_stream::state::service::key_distribution: the stream ignores partition keys";

@@ -6,9 +6,11 @@ use std::{
 };
 
 use crate::{
-    budget::{ShardWaitingBytes, WaitingBytesGuard},
     delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle, step::hold_back::StoppedShards},
-    state::{context::SubscriptionContext, shard::Shard},
+    engine::{
+        budget::{ShardWaitingBytes, WaitingBytesGuard},
+        state::{context::SubscriptionContext, shard::Shard},
+    },
 };
 
 /// A batch, or a group of parts, that no handler has seen.

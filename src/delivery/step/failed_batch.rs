@@ -6,7 +6,7 @@ use foldhash::HashSet;
 use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::FailureScope, record::Delivery},
-    state::{
+    engine::state::{
         progress::assignment::Assignment,
         watchdog::failed_records::{AttemptFailure, FailedBatch},
     },

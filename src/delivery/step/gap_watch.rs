@@ -12,7 +12,7 @@ use crate::{
         STRAGGLER_WAIT,
     },
     delivery::{shard_handle::ShardHandle, step::poll_scope},
-    state::{
+    engine::state::{
         progress::tracker::{BlockingRecord, RecordId},
         watchdog::waits::WaitingAdapter,
     },

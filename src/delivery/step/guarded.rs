@@ -11,7 +11,7 @@ use crate::{
         record::Delivery,
         shard_handle::ShardHandle,
     },
-    state::{
+    engine::state::{
         failures::{
             nack::Nack,
             panics::{PanicPayload, PanickedCall, handle_panic},

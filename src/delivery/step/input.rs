@@ -23,14 +23,14 @@ use super::{
 };
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
-    error::KinesisError,
-    state::{
+    engine::state::{
         context::SubscriptionContext,
         lifecycle::{CloseCause, input_end::InputEndGuard},
         progress::stage::StepId,
         waiting_shards::ShardWait,
         watchdog::chunk_calls::CallLimit,
     },
+    error::KinesisError,
     util::timer::Timer,
 };
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
-    state::progress::{
+    engine::state::progress::{
         assignment::{Assignment, AssignmentStatus},
         settlement::RecordKey,
         tracker::RecordId,

@@ -11,7 +11,7 @@ use crate::{
         timing::{EARLY_RETRY_INTERVAL, MAX_OVERLOAD_BACKOFF, MAX_RETRY_AFTER},
     },
     delivery::{delivered_record::RetryLocation, record::Delivery, shard_handle::ShardHandle},
-    state::{
+    engine::state::{
         failures::nack::Nack,
         watchdog::overloads::{OverloadId, RefusedRecord},
     },

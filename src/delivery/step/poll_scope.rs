@@ -28,7 +28,7 @@ use std::{
 use super::hold_back::{HoldBack, StoppedShards};
 use crate::{
     delivery::shard_handle::ShardHandle,
-    state::{context::SubscriptionContext, progress::stage::StepId},
+    engine::state::{context::SubscriptionContext, progress::stage::StepId},
 };
 
 /// The number of flush requests made in this process, which gives each request a unique, increasing number.

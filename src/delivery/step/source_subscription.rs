@@ -14,12 +14,12 @@ use futures::{
 
 use super::{buffered::OpenReadGuard, watched_calls::WatchedChunkCall};
 use crate::{
-    error::{KinesisError, service::StoreError},
-    state::{
+    engine::state::{
         context::SubscriptionContext,
         job::ReportingStep,
         lifecycle::{CloseCause, input_end::InputEndGuard},
     },
+    error::{KinesisError, service::StoreError},
     types::close_report::CloseReport,
     util::stopwatch::StopwatchGuard,
 };

@@ -4,7 +4,7 @@
 use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::BackoffKind, record::Delivery, step::overload::OverloadBackoff},
-    state::{failures::evidence::FailureHistory, watchdog::failed_records::AttemptFailure},
+    engine::state::{failures::evidence::FailureHistory, watchdog::failed_records::AttemptFailure},
 };
 
 impl<T> Delivery<T> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     delivery::shard_handle::ShardHandle,
-    state::{context::SubscriptionContext, shard::Shard, watchdog::chunk_calls::CallLimit},
+    engine::state::{context::SubscriptionContext, shard::Shard, watchdog::chunk_calls::CallLimit},
 };
 
 /// A guard that exists while a step runs calls for a shard, for which the user has set no timeout.

@@ -18,7 +18,7 @@ use futures::{
 };
 
 use crate::{
-    aws::{
+    client::aws::{
         config::{self, AwsOverrides},
         credentials::{self, BackgroundCredentials, LoadError},
         dead_connections::DeadConnections,
@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        aws::canned::Canned,
+        client::aws::canned::Canned,
         error::chain::ErrorChain,
         lease::{DynamoDbLeaseStore, LeaseStore},
     };

@@ -17,7 +17,7 @@ use aws_smithy_types::config_bag::ConfigBag;
 use http::Uri;
 
 use crate::{
-    aws::destination::destination,
+    client::aws::destination::destination,
     error::service::{StoreError, StoreErrorKind},
     lease::Endpoints,
 };

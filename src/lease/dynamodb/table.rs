@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{attribute::KEY, client::ClientSource};
 use crate::{
-    aws::classify,
+    client::aws::classify,
     error::{
         KinesisError,
         service::{FailureKind, StoreError, StoreErrorKind},
@@ -297,7 +297,7 @@ impl fmt::Display for CallLabel<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DynamoDbLeaseStore, LeaseStore, aws::canned::Canned};
+    use crate::{DynamoDbLeaseStore, LeaseStore, client::aws::canned::Canned};
 
     #[tokio::test]
     async fn the_arn_of_a_table_is_sent_as_its_name_unless_it_is_in_another_region() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio_postgres::{Row, types::FromSql};
 
 use crate::{
+    client::postgres::name::TableName,
     error::service::{StoreError, StoreErrorKind},
     lease::{Lease, LeaseKey, QuietMark, Seen, next_count::overflow_error},
     position::Checkpoint,
-    postgres::name::TableName,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 

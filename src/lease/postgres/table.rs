@@ -6,14 +6,14 @@ use tokio_postgres::{Row, types::Type};
 
 use super::row::{self, COLUMNS, FORMAT, MAX_BIGINT, bigint, checkpoint_text};
 use crate::{
-    error::{KinesisError, service::StoreError},
-    lease::{Endpoints, Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
-    position::Checkpoint,
-    postgres::{
+    client::postgres::{
         address::Address,
         failure::{PostgresFailure, TableKind},
         table::{Parameter, PooledTable, StatementKind},
     },
+    error::{KinesisError, service::StoreError},
+    lease::{Endpoints, Lease, LeaseKey, Leases, QuietMark, Renewal, Seen, Take, Write, next_count::next_count},
+    position::Checkpoint,
     types::id::ShardId,
 };
 

@@ -8,7 +8,7 @@ use std::iter;
 use bytes::Bytes;
 
 use super::QueuedEntry;
-use crate::{kinesis::BatchWriter, wire::aggregate::AggregateFormat};
+use crate::client::{kinesis::BatchWriter, wire::aggregate::AggregateFormat};
 
 /// One Kinesis record of a request: a single entry, or entries of several keys that are predicted to go to the same
 /// shard. It is sent with the partition key and the explicit hash key of its first entry.

@@ -5,9 +5,9 @@ use std::{iter, mem};
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    client::wire::aggregate::AggregateFormat,
     error::service::{FailureKind, ServiceFailure},
     publishing::{pending_record::PendingRecord, prepared::MIN_RECORD_COST, shard_map::ShardKey},
-    wire::aggregate::AggregateFormat,
 };
 
 /// A record is sent without aggregation after this many of its aggregates have landed in the wrong shard.

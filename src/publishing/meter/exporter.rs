@@ -6,8 +6,8 @@ use tokio::time::{Duration, Instant};
 
 use super::oldest::OldestAge;
 use crate::{
+    monitoring::status::recorders::{MetricKind, Series, Unit, describe},
     publishing::stats::{PublishFailures, PublishStats},
-    status::recorders::{MetricKind, Series, Unit, describe},
 };
 
 /// How often the statistics are exported.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     delivery::relayed::{PartRank, SourceOffset},
-    state::progress::tracker::RecordId,
+    engine::state::progress::tracker::RecordId,
 };
 
 /// The keys of one source that are blocked by failed records, by key id. The ids are random hashes, so no result may

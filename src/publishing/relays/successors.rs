@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     delivery::relayed::{SourceId, SourceLease},
-    state::context::SubscriptionContext,
+    engine::state::context::SubscriptionContext,
 };
 
 /// The sources to check for a new owner, grouped by subscription so that each subscription's lease rows are read once.

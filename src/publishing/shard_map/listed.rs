@@ -19,11 +19,10 @@ use foldhash::fast::RandomState;
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    client::{kinesis::ListedShard, wire::hash_keys::ShardHashRange},
     error::service::{FailureKind, ServiceFailure},
-    kinesis::ListedShard,
     publishing::warning::PublishWarning,
     types::id::ShardId,
-    wire::hash_keys::ShardHashRange,
 };
 
 /// The maximum time that the sink stops sending to wait for a listing.

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use super::SinkShared;
 use crate::{
+    client::kinesis::Service,
     delivery::relayed::SourceId,
-    kinesis::Service,
     publishing::{
         accumulator::{PutRequest, PutResponse, SettledRecord},
         completion::Completion,

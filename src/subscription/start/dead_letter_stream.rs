@@ -11,17 +11,17 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::{retry_delay_after, wait_until_usable};
 use crate::{
+    client::kinesis::{
+        StreamSize, StreamSummary, StreamUpdate,
+        describe_limiter::{DescribeLimiter, MAX_RETRY_DELAY, retry_delays},
+    },
     config::stream_arn::StreamArn,
+    engine::state::context::SubscriptionContext,
     error::{
         KinesisError,
         chain::ErrorChain,
         service::{Action, FailureKind, ServiceFailure},
     },
-    kinesis::{
-        StreamSize, StreamSummary, StreamUpdate,
-        describe_limiter::{DescribeLimiter, MAX_RETRY_DELAY, retry_delays},
-    },
-    state::context::SubscriptionContext,
 };
 
 /// The default maximum record size of a Kinesis stream.

@@ -13,12 +13,12 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     DeadLetter, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
         pipelines::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end},
         sinks::database::{dead, during, produce},
     },
+    sinks::database::recovery::FaultKind,
     util::mutex::lock,
 };
 

@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt, process::batch_failures::BatchFailures},
-    dead_letters::dead_letter::DeadLetter,
+    engine::dead_letters::dead_letter::DeadLetter,
     error::KinesisError,
     position::KinesisPosition,
     simulation::model::harness::{Harness, horizon, millis, name, names, next, range, seconds, within},

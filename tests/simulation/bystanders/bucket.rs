@@ -12,7 +12,7 @@ use object_store::{
 use super::world::{Row, World};
 use crate::{
     Delivery,
-    archive::{EncodeError, Encoder},
+    sinks::archive::{EncodeError, Encoder},
 };
 
 /// A file with one row in each line. A row weighs as much as its payload.

@@ -17,11 +17,13 @@ use super::{
 };
 use crate::{
     Batch, Batches, DatabaseSink, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
-    archive::{Archive, Files},
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{millis, reliable, seconds},
         positions::exactly_once::sink::Sink as Database,
+    },
+    sinks::{
+        archive::{Archive, Files},
+        database::recovery::FaultKind,
     },
 };
 

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Acker, FailureKind, KinesisError, Outgoing, PublishTo, TryChunkStreamExt,
-    connection::Connection,
+    engine::connection::Connection,
     simulation::{
         model::{
             harness::{Harness, millis, reliable, seconds},

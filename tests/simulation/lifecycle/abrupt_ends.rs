@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::{
-    connection::Connection,
+    engine::connection::Connection,
     error::{KinesisError, service::FailureKind},
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, latest, millis, name, next, seconds, take},

@@ -6,8 +6,8 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    connection::{BrokerId, Connection},
     delivery::Delivery,
+    engine::connection::{BrokerId, Connection},
     error::{KinesisError, service::FailureKind},
     simulation::model::{
         harness::{Harness, Instance, error, horizon, item, latest, millis, name, names, next, seconds, take, within},

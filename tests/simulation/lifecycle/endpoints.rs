@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant, sleep, sleep_until, timeout};
 
 use crate::{
     DynamoDbLeaseStore, KinesisBroker, LeaseStore, Subscription,
-    aws::canned::Canned,
+    client::aws::canned::Canned,
     error::chain::ErrorChain,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, seconds},

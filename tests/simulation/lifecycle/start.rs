@@ -3,12 +3,12 @@
 use tokio::time::sleep;
 
 use crate::{
+    client::kinesis::StreamStatus,
     error::{
         ErrorClass, KinesisError,
         chain::ErrorChain,
         service::{FailureKind, StoreError, StoreErrorKind},
     },
-    kinesis::StreamStatus,
     simulation::model::{
         harness::{Harness, Instance, error, horizon, latest, millis, names, next, seconds, within},
         script::{Fault, Rule},

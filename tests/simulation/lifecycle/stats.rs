@@ -4,19 +4,19 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::sleep;
 
 use crate::{
-    budget::RECORD_OVERHEAD,
     delivery::Delivery,
+    engine::budget::RECORD_OVERHEAD,
     error::{KinesisError, service::FailureKind},
+    monitoring::status::{
+        health::{Health, Stall},
+        stats::{ShardState, ShardStats, SubscriptionState},
+    },
     position::Checkpoint,
     simulation::model::{
         harness::{Harness, beside_another, horizon, item, latest, millis, next, reliable, seconds, take},
         script::Rule,
         scripted_service::ServiceOp,
         scripted_table::TableOp,
-    },
-    status::{
-        health::{Health, Stall},
-        stats::{ShardState, ShardStats, SubscriptionState},
     },
     subscription::Subscription,
 };

@@ -17,15 +17,15 @@ use super::{
     spoilable_table::SpoilableTable,
 };
 use crate::{
+    client::kinesis::Service,
     delivery::Delivery,
-    error::KinesisError,
-    kinesis::Service,
-    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Take},
-    position::KinesisPosition,
-    state::{
+    engine::state::{
         context::{SubscriptionContext, SubscriptionIdentity},
         service::siblings::SiblingSubscriptions,
     },
+    error::KinesisError,
+    lease::{Held, Lease, LeaseKey, LeaseStore, MemoryLeaseStore, Renewal, Take},
+    position::KinesisPosition,
     subscription::{Subscription, descriptor::KinesisStream, start},
     util::mutex::lock,
 };

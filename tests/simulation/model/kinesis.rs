@@ -16,18 +16,19 @@ pub(crate) use self::shown::{OnTrimmed, Written};
 use self::{fan_out::Consumers, other_streams::OtherStream};
 use super::clock::Clock;
 use crate::{
-    budget::RECORD_OVERHEAD,
-    dead_letters::dead_letter::DeadLetter,
-    error::service::FailureKind,
-    kinesis::{
-        FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutReceipt, RawRecord, ServiceTime,
-        ShardIteratorResponse, StreamStatus, StreamSummary,
+    client::{
+        kinesis::{
+            FetchedPage, ListedPage, ListedShard, ListingCursor, PageRecords, PutReceipt, RawRecord, ServiceTime,
+            ShardIteratorResponse, StreamStatus, StreamSummary,
+        },
+        wire::{aggregate::AggregateFormat, hash_keys::ShardHashRange},
     },
+    engine::{budget::RECORD_OVERHEAD, dead_letters::dead_letter::DeadLetter},
+    error::service::FailureKind,
     position::Origin,
     simulation::random::oracle::{Oracle, RecordRef, record_ref},
     types::id::{SequenceNumber, ShardId},
     util::mutex::lock,
-    wire::{aggregate::AggregateFormat, hash_keys::ShardHashRange},
 };
 
 mod fan_out;

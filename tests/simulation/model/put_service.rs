@@ -10,13 +10,13 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::line::Line;
 use crate::{
-    connection::Connection,
-    error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{
+    client::kinesis::{
         ConsumerRef, FanOutService, FetchedPage, ListedPage, ListedShard, ListingCursor, PutBatch, PutEntry,
         PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse, StreamSize,
         StreamStatus, StreamSummary, StreamUpdate, SubscribeResponse,
     },
+    engine::connection::Connection,
+    error::service::{Action, FailureKind, ServiceFailure},
     position::Origin,
     publishing::publisher::Publisher,
     types::id::ShardId,

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::{error::service::FailureKind, kinesis::FetchedPage, types::id::ShardId, util::mutex::lock};
+use crate::{client::kinesis::FetchedPage, error::service::FailureKind, types::id::ShardId, util::mutex::lock};
 
 const READS_PER_SECOND: usize = 5;
 pub(crate) const BYTES_PER_SECOND: u64 = 2 << 20;

@@ -13,12 +13,12 @@ use super::{
     script::{Fault, LoggedCall, Rule, Script},
 };
 use crate::{
-    error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{
+    client::kinesis::{
         ConsumerRef, FanOutItem, FanOutService, FanOutStream, FetchedPage, ListedPage, ListingCursor, PutBatch,
         PutEntry, PutReceipt, PutResults, RegisteredConsumer, Service, ServiceFuture, ShardIteratorResponse,
         StreamSize, StreamSummary, StreamUpdate, SubscribeResponse,
     },
+    error::service::{Action, FailureKind, ServiceFailure},
     position::Origin,
     types::id::ShardId,
 };

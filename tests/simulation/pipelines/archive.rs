@@ -12,9 +12,7 @@ use super::steps::{
     split, take_out, tally, to_end,
 };
 use crate::{
-    Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, Subscription,
-    archive::{Archive, Files, JsonLines},
-    payload,
+    Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, Subscription, payload,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
@@ -23,6 +21,7 @@ use crate::{
         },
         sinks::database::{dead, during, produce},
     },
+    sinks::archive::{Archive, Files, JsonLines},
     testing,
 };
 

@@ -22,7 +22,6 @@ use crate::{
     BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, FailureKind, FanOut, KinesisError, KinesisStream,
     StatsHandle,
     adapters::chunks::ChunkStreamExt,
-    archive::{Archive, EncodeError, Encoder, Files},
     commit_all,
     simulation::{
         model::{
@@ -35,6 +34,7 @@ use crate::{
         positions::exactly_once::sink::Sink,
         sinks::database::during,
     },
+    sinks::archive::{Archive, EncodeError, Encoder, Files},
 };
 
 const MIB: usize = 1 << 20;

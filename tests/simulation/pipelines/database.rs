@@ -8,7 +8,6 @@ use tokio::time::sleep;
 use super::steps::{EACH_ONCE, Item, Transactions, index, items, run_for, split, tally, to_end, write};
 use crate::{
     DeliveryStreamExt, FailureKind, KinesisError, MemoryLeaseStore, Subscription,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, horizon, millis, range, reliable, seconds},
@@ -18,6 +17,7 @@ use crate::{
         positions::exactly_once::sink::{SecondLock, Sink},
         sinks::database::{dead, during},
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

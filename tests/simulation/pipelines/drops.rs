@@ -16,8 +16,8 @@ use tokio::{
 use super::steps::{Item, Items, in_chunks, index, items, look_up, to_end};
 use crate::{
     ChunkStreamExt, DeliveryStreamExt, KinesisError,
+    engine::state::lifecycle::CloseCause,
     simulation::model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
-    state::lifecycle::CloseCause,
     util::mutex::lock,
 };
 

@@ -13,11 +13,11 @@ use tokio::time::sleep;
 use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, run_for, take_out, tally, to_end};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::harness::{CapturedLogs, Harness, error, horizon, millis, name, next, range, seconds},
         sinks::database::{during, produce},
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::steps::{Bucket, to_end};
 use crate::{
-    archive::{Files, JsonLines},
     simulation::model::harness::{Harness, reliable},
+    sinks::archive::{Files, JsonLines},
 };
 
 #[tokio::test(start_paused = true)]

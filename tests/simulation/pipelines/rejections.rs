@@ -8,12 +8,14 @@ use tokio::time::sleep;
 use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_out, to_end, write};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
-    archive::{EncodeError, Encoder, Files},
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
         positions::exactly_once::sink::Sink,
         sinks::database::{dead, during, produce},
+    },
+    sinks::{
+        archive::{EncodeError, Encoder, Files},
+        database::recovery::FaultKind,
     },
     util::mutex::lock,
 };

@@ -3,12 +3,12 @@
 use super::steps::{Transactions, items, to_end};
 use crate::{
     KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, SinkDatabase, SinkKey,
-    database::row_state::RowState,
     position::sink::progress::SinkProgress,
     simulation::{
         model::{harness::Harness, kinesis::Kinesis},
         positions::exactly_once::sink::{Pending, Sink},
     },
+    sinks::database::row_state::RowState,
 };
 
 async fn job(harness: &Harness, table: &Sink, stream: &str, from: KinesisPosition) -> Result<(), KinesisError> {

@@ -20,7 +20,6 @@ use super::steps::{
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream, StatsHandle,
     TryChunkStreamExt,
-    database::recovery::FaultKind,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, next, range, reliable, seconds},
@@ -30,6 +29,7 @@ use crate::{
         positions::exactly_once::sink::Sink,
         sinks::database::{dead, during, produce},
     },
+    sinks::database::recovery::FaultKind,
     util::mutex::lock,
 };
 

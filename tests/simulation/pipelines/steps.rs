@@ -17,8 +17,6 @@ use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
     Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
-    archive::{Archive, Files, JsonLines},
-    database::recovery::DatabaseFailure,
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},
@@ -26,6 +24,10 @@ use crate::{
         },
         positions::exactly_once::sink::Sink,
         sinks::database::during,
+    },
+    sinks::{
+        archive::{Archive, Files, JsonLines},
+        database::recovery::DatabaseFailure,
     },
 };
 

@@ -16,7 +16,6 @@ use tokio::time::{Duration, Instant, sleep};
 use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, files, index, items, look_up, tally, to_end};
 use crate::{
     Delivery, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream,
-    archive::Archive,
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
@@ -26,6 +25,7 @@ use crate::{
         },
         sinks::database::during,
     },
+    sinks::archive::Archive,
     subscription::{signals::ShutdownListener, start::start},
     testing,
 };

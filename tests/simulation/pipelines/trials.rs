@@ -6,11 +6,11 @@ use tokio::time::sleep;
 
 use super::steps::{Item, Items, Transactions, index, items};
 use crate::{
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{Harness, horizon, range, seconds},
         sinks::database::{dead, during, produce},
     },
+    sinks::database::recovery::FaultKind,
     util::mutex::lock,
 };
 

@@ -9,6 +9,7 @@ use self::sink::Sink;
 use crate::{
     ErrorClass, KinesisError, SinkClaim,
     adapters::process::batch_failures::BatchFailures,
+    client::wire::aggregate::encode_with_keys,
     delivery::Delivery,
     error::service::FailureKind,
     lease::MemoryLeaseStore,
@@ -23,7 +24,6 @@ use crate::{
     },
     subscription::{Subscription, descriptor::KinesisStream},
     types::sink_position::SinkPosition,
-    wire::aggregate::encode_with_keys,
 };
 
 mod moves;

@@ -12,6 +12,7 @@ use crate::{
         KinesisError,
         service::{FailureKind, StoreError},
     },
+    monitoring::status::stats::ShardState,
     position::KinesisPosition,
     simulation::model::{
         harness::{Harness, horizon, latest, name, next, range, reliable, seconds, take},
@@ -19,7 +20,6 @@ use crate::{
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    status::stats::ShardState,
     subscription::Subscription,
 };
 

@@ -20,8 +20,14 @@ use super::{
     sink, to,
 };
 use crate::{
+    client::{
+        kinesis::{ListedShard, PutEntry},
+        wire::{
+            aggregate::{UserRecords, is_aggregated},
+            hash_keys::ShardHashRange,
+        },
+    },
     error::service::FailureKind,
-    kinesis::{ListedShard, PutEntry},
     publishing::{options::PublishTo, record::Outgoing, sink::PublishSink},
     simulation::model::{
         harness::{CapturedLogs, millis, seconds},
@@ -29,10 +35,6 @@ use crate::{
     },
     types::id::ShardId,
     util::mutex::lock,
-    wire::{
-        aggregate::{UserRecords, is_aggregated},
-        hash_keys::ShardHashRange,
-    },
 };
 
 const NO_MAP: &str = "records of different keys are not aggregated";

@@ -9,9 +9,9 @@ use super::{cause, records, result_texts, send, sink, to};
 use crate::simulation::model::put_service::{Outcome, PutService};
 
 use crate::{
-    connection::Connection,
+    client::kinesis::Service,
+    engine::connection::Connection,
     error::service::FailureKind,
-    kinesis::Service,
     publishing::{publisher::Publisher, record::Outgoing},
     simulation::model::harness::{CapturedLogs, millis, seconds},
 };

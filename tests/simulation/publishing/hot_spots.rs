@@ -7,8 +7,8 @@ use super::{sink, to};
 use crate::simulation::model::put_service::{Outcome, PutService, ROUND_TRIP};
 
 use crate::{
+    client::kinesis::PutEntry,
     error::service::FailureKind,
-    kinesis::PutEntry,
     publishing::{
         options::PublishTo,
         record::{Outgoing, PublishOrder},

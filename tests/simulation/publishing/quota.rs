@@ -6,8 +6,8 @@ use md5::{Digest, Md5};
 use tokio::time::{Duration, Instant};
 
 use crate::{
+    client::kinesis::PutEntry,
     error::service::FailureKind,
-    kinesis::PutEntry,
     simulation::model::put_service::{Outcome, PutService, ROUND_TRIP},
 };
 

@@ -9,7 +9,7 @@ use tokio::{runtime::Builder, time::timeout};
 use super::{LONG, assert_in_order, records, result_texts, sink, to};
 use crate::simulation::model::put_service::{Outcome, PutService};
 
-use crate::{error::service::FailureKind, kinesis::PutEntry};
+use crate::{client::kinesis::PutEntry, error::service::FailureKind};
 
 #[derive(Clone, Debug)]
 pub(super) enum PlannedOutcome {

@@ -5,8 +5,9 @@ use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    dead_letters::dead_letter::DeadLetter,
+    client::wire::aggregate::{encode_with_keys, seal},
     delivery::Delivery,
+    engine::dead_letters::dead_letter::DeadLetter,
     error::KinesisError,
     lease::{LeaseKey, Take, Write},
     position::Checkpoint,
@@ -14,7 +15,6 @@ use crate::{
         CapturedLogs, Harness, error, horizon, latest, names, next, reliable, seconds, take, within,
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
-    wire::aggregate::{encode_with_keys, seal},
 };
 
 /// A record that holds these user records.
@@ -89,7 +89,7 @@ async fn a_checkpoint_opens_at_the_record_that_it_names_if_that_holds_more_user_
 async fn each_user_record_is_a_delivery_of_its_own() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let headers = crate::wire::envelope::encode(&[("trace".into(), "t1".into())], "x".into()).unwrap();
+    let headers = crate::client::wire::envelope::encode(&[("trace".into(), "t1".into())], "x".into()).unwrap();
     harness.kinesis.put_data("a", encode_with_keys([("k1", None, headers), ("k2", Some("7"), "y".into())]));
     harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(horizon()).await;

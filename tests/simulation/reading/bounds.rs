@@ -7,12 +7,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     delivery::Delivery,
+    monitoring::status::stats::SubscriptionStats,
     simulation::model::{
         harness::{CapturedLogs, Harness, horizon, millis, name, names, next, range, seconds, take, within},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
     },
-    status::stats::SubscriptionStats,
 };
 
 const MIB: usize = 1 << 20;

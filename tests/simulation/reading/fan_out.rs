@@ -7,9 +7,9 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream,
+    engine::reading::consumer,
     error::{chain::ErrorChain, service::FailureKind},
     position::Origin,
-    reading::consumer,
     simulation::model::{
         harness::{
             Harness, Instance, error, horizon, item, latest, millis, name, names, next, range, reliable, seconds, take,

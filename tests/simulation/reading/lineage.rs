@@ -4,6 +4,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
     delivery::Delivery,
+    engine::state::shard::{LeaveReason, NextOp, OpenCause, Shards, StoreOp},
     position::Checkpoint,
     simulation::model::{
         harness::{Harness, Instance, horizon, item, latest, millis, name, names, next, range, seconds, take, within},
@@ -11,7 +12,6 @@ use crate::{
         scripted_service::ServiceOp,
         scripted_table::TableOp,
     },
-    state::shard::{LeaveReason, NextOp, OpenCause, Shards, StoreOp},
 };
 
 /// When a shard was first read.

@@ -8,7 +8,7 @@ use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use crate::{
-    budget::RECORD_OVERHEAD,
+    engine::budget::RECORD_OVERHEAD,
     error::service::FailureKind,
     simulation::model::{
         harness::{Harness, Instance, horizon, latest, millis, name, next, seconds},

@@ -12,8 +12,8 @@ use crate::simulation::model::{
 
 use crate::{
     adapters::delivery_stream_ext::DeliveryStreamExt,
-    dead_letters::dead_letter::DeadLetter,
     delivery::Delivery,
+    engine::dead_letters::dead_letter::DeadLetter,
     error::{KinesisError, service::FailureKind},
     position::KinesisPosition,
     simulation::model::harness::{CapturedLogs, Harness, Instance, error, horizon, names, next, seconds, take, within},

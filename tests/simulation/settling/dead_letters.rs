@@ -4,9 +4,9 @@ use super::make_suspects;
 use crate::simulation::model::{kinesis::Written, scripted_service::ServiceOp};
 
 use crate::{
-    dead_letters::dead_letter::DeadLetter,
+    engine::dead_letters::dead_letter::DeadLetter,
+    monitoring::status::stats::ShardStats,
     simulation::model::harness::{Harness, Instance, horizon},
-    status::stats::ShardStats,
     subscription::{Subscription, descriptor::KinesisStream},
 };
 

@@ -10,8 +10,8 @@ use crate::{
     HandlerError,
     adapters::delivery_stream_ext::DeliveryStreamExt,
     config::max_age::TooOld,
-    dead_letters::dead_letter::DeadLetter,
     delivery::Delivery,
+    engine::dead_letters::dead_letter::DeadLetter,
     error::{KinesisError, service::FailureKind},
     simulation::model::{
         harness::{CapturedLogs, Harness, error, horizon, item, name, names, next, seconds, take, within},

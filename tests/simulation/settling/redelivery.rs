@@ -7,15 +7,15 @@ use tokio::time::{Instant, sleep};
 use crate::{
     config::redelivery::NackReason,
     delivery::Delivery,
+    engine::state::{
+        failures::nack::{Disposition, Nack},
+        queues::events::NackedRecord,
+        shard::{ClockReading, DeliveryDecision, OpenCause, Shard},
+    },
     error::KinesisError,
     position::Checkpoint,
     simulation::model::harness::{
         Harness, horizon, item, latest, millis, name, names, next, range, seconds, take, within,
-    },
-    state::{
-        failures::nack::{Disposition, Nack},
-        queues::events::NackedRecord,
-        shard::{ClockReading, DeliveryDecision, OpenCause, Shard},
     },
     types::{
         commit::Commit,

@@ -11,8 +11,8 @@ use crate::simulation::model::{
 
 use crate::{
     adapters::delivery_stream_ext::DeliveryStreamExt,
-    dead_letters::dead_letter::DeadLetter,
     delivery::{Acker, Delivery},
+    engine::dead_letters::dead_letter::DeadLetter,
     error::{ErrorClass, KinesisError, service::FailureKind},
     position::KinesisPosition,
     simulation::model::harness::{

@@ -1,7 +1,7 @@
 //! KPL aggregates that the accumulator builds.
 
 use super::*;
-use crate::wire::aggregate::{AggregateFormat, is_aggregated};
+use crate::client::wire::aggregate::{AggregateFormat, is_aggregated};
 
 fn machine() -> Machine {
     Machine::new(PublishRules { max_aggregate_bytes: Some(1_024), ..rules() })

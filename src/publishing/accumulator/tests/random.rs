@@ -163,7 +163,7 @@ impl Model {
 /// The payloads of the records in an entry.
 fn payloads(entry: &PutEntry) -> Vec<Bytes> {
     #[cfg(feature = "kpl")]
-    if let Some(payloads) = crate::wire::aggregate::decode(&entry.data) {
+    if let Some(payloads) = crate::client::wire::aggregate::decode(&entry.data) {
         return payloads;
     }
     vec![entry.data.clone()]

@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 use super::modes;
 use crate::{
     AckSet, Commit, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisPosition, SinkClaim, Subscription,
-    archive::{Archive, Files, JsonLines},
     simulation::{
         model::{
             harness::{
@@ -28,6 +27,7 @@ use crate::{
         },
         sinks::database::{during, produce},
     },
+    sinks::archive::{Archive, Files, JsonLines},
     util::mutex::lock,
 };
 

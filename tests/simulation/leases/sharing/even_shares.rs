@@ -14,8 +14,8 @@ use crate::simulation::model::{
 use crate::{
     error::service::{FailureKind, StoreError},
     lease::Held,
+    monitoring::status::stats::ShardState,
     simulation::model::harness::{Harness, horizon, latest, millis, name, next, seconds},
-    status::stats::ShardState,
 };
 
 // E5

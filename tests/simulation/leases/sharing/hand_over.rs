@@ -12,8 +12,8 @@ use crate::simulation::model::{
 use crate::{
     delivery::Delivery,
     error::service::FailureKind,
+    monitoring::status::stats::ShardState,
     simulation::model::harness::{Harness, horizon, latest, millis, name, names, next, range, seconds, take, within},
-    status::stats::ShardState,
     types::commit::Commit,
 };
 

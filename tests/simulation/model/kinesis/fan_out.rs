@@ -14,11 +14,11 @@ use tokio::{
 
 use super::{Answer, Kinesis, parse};
 use crate::{
-    budget::RECORD_OVERHEAD,
-    error::service::{Action, FailureKind, ServiceFailure},
-    kinesis::{
+    client::kinesis::{
         ConsumerRef, ConsumerStatus, FanOutEvent, FanOutItem, FetchedPage, RegisteredConsumer, SubscribeResponse,
     },
+    engine::budget::RECORD_OVERHEAD,
+    error::service::{Action, FailureKind, ServiceFailure},
     position::Origin,
     types::id::{SequenceNumber, ShardId},
     util::mutex::lock,

@@ -6,9 +6,9 @@ use tokio::time::Duration;
 
 use super::{Answer, Kinesis};
 use crate::{
+    client::kinesis::{StreamSize, StreamSummary, StreamUpdate},
     config::stream_arn::is_arn,
     error::service::FailureKind,
-    kinesis::{StreamSize, StreamSummary, StreamUpdate},
     util::mutex::lock,
 };
 

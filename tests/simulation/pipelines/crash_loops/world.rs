@@ -18,7 +18,6 @@ use super::super::steps::{Bucket, Item, Items, Transactions, files, split};
 use crate::{
     Batch, BatchFailures, DeadLetter, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, StatsHandle,
     Subscription, TryChunkStreamExt,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, Instance, millis, reliable, seconds},
@@ -26,6 +25,7 @@ use crate::{
         },
         positions::exactly_once::sink::Sink,
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

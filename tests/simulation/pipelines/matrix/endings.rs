@@ -18,11 +18,11 @@ use tokio::time::{Duration, sleep};
 
 use crate::{
     DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
-    database::recovery::FaultKind,
     simulation::{
         model::harness::{horizon, millis, seconds},
         pipelines::steps::{Bucket, Item, Items, Transactions, files},
     },
+    sinks::database::recovery::FaultKind,
     util::mutex::lock,
 };
 
@@ -76,7 +76,7 @@ pub(super) struct Target {
     written: Mutex<BTreeSet<String>>,
     database: Transactions,
     bucket: Bucket,
-    archive: crate::archive::Archive,
+    archive: crate::sinks::archive::Archive,
 }
 
 impl Target {

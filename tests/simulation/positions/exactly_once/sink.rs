@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     DatabaseFault, SinkClaim, SinkDatabase, SinkKey,
-    database::recovery::{DatabaseFailure, FaultKind},
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     subscription::descriptor::KinesisStream,
     types::{id::ShardId, sink_position::SinkPosition},
     util::mutex::lock,

@@ -14,13 +14,13 @@ use tokio::{
 
 use super::super::{deadline, worker::Worker};
 use crate::{
+    client::kinesis::Service,
+    engine::state::context::{SubscriptionContext, SubscriptionIdentity},
     error::KinesisError,
-    kinesis::Service,
     lease::LeaseStore,
+    monitoring::status::stats::{ShardState, ShardStats, SubscriptionState},
     position::{Checkpoint, KinesisPosition},
     simulation::model::{harness::seconds, host::Host, network::NetworkedTable, scripted_service::ScriptedService},
-    state::context::{SubscriptionContext, SubscriptionIdentity},
-    status::stats::{ShardState, ShardStats, SubscriptionState},
     subscription::{close::Closer, descriptor::KinesisStream, seek::Seeker, start, stats_handle::StatsHandle},
     types::close_report::CloseReport,
     util::mutex::lock,

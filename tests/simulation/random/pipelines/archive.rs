@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     Delivery, KinesisError,
-    archive::{Archive, EncodeError, Encoder, Files},
     simulation::model::harness::millis,
+    sinks::archive::{Archive, EncodeError, Encoder, Files},
     util::mutex::lock,
 };
 

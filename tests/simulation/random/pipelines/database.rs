@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     DatabaseFault, DatabaseSink, HandlerError, KinesisError, SinkDatabase, SinkKey,
-    database::recovery::{DatabaseFailure, FaultKind},
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

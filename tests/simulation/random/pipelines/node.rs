@@ -33,10 +33,9 @@ use super::{
 };
 use crate::{
     Closer, KinesisError, MemoryLeaseStore, Pauser, Seeker, StatsHandle, Subscription, SubscriptionState,
-    archive::Archive,
-    database::sink::DatabaseSink,
+    client::kinesis::Service,
+    engine::state::context::{SubscriptionContext, SubscriptionIdentity},
     error::chain::ErrorChain,
-    kinesis::Service,
     lease::LeaseStore,
     simulation::model::{
         harness::{millis, seconds},
@@ -44,7 +43,7 @@ use crate::{
         network::NetworkedTable,
         scripted_service::ScriptedService,
     },
-    state::context::{SubscriptionContext, SubscriptionIdentity},
+    sinks::{archive::Archive, database::sink::DatabaseSink},
     subscription::{signals::ShutdownListener, start::start},
     util::mutex::lock,
 };

@@ -13,13 +13,13 @@ use super::{
 };
 use crate::{
     Acker, Delivery, FailureKind, KinesisError, LeaseToken, Outgoing, PublishTo,
+    client::kinesis::PutEntry,
     delivery::relayed::SourceLease,
-    kinesis::PutEntry,
+    engine::state::lifecycle::CloseCause,
     simulation::model::{
         harness::millis,
         put_service::{Outcome, PutService},
     },
-    state::lifecycle::CloseCause,
     util::mutex::lock,
 };
 

@@ -20,14 +20,13 @@ use super::{
 };
 use crate::{
     DeadLetter, Delivery, ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, Subscription,
-    archive::Archive,
-    database::sink::DatabaseSink,
+    engine::state::lifecycle::Lifecycle,
     error::chain::ErrorChain,
     simulation::model::{
         harness::{millis, seconds},
         kinesis::EPOCH,
     },
-    state::lifecycle::Lifecycle,
+    sinks::{archive::Archive, database::sink::DatabaseSink},
     util::mutex::lock,
 };
 

@@ -4,8 +4,8 @@ use tokio::time::{Duration, sleep, timeout};
 
 use super::with_dead_letters;
 use crate::{
+    client::kinesis::{StreamSize, StreamUpdate, describe_limiter::DescribeLimiter},
     error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
-    kinesis::{StreamSize, StreamUpdate, describe_limiter::DescribeLimiter},
     simulation::model::{
         harness::{Harness, Instance, millis, next, seconds},
         kinesis::Kinesis,
@@ -108,7 +108,9 @@ async fn an_unencrypted_dead_letter_stream_is_refused_only_for_an_encrypted_sour
         create_dead(&harness, None);
         let me = harness.instance("me");
         if let Some(key) = dead_key {
-            crate::kinesis::Service::update(&*me.service, "dead", &StreamUpdate::Encrypt(key.into())).await.unwrap();
+            crate::client::kinesis::Service::update(&*me.service, "dead", &StreamUpdate::Encrypt(key.into()))
+                .await
+                .unwrap();
             sleep(seconds(60)).await;
         }
         let error = start::start(me.context(with_dead_letters())).await.err().map(|error| error.to_string());

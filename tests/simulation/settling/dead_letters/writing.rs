@@ -13,11 +13,11 @@ use crate::simulation::model::{
 };
 
 use crate::{
+    client::wire::envelope,
     config::redelivery::DeadLetterFormat,
-    dead_letters::dead_letter::DeadLetter,
+    engine::dead_letters::dead_letter::DeadLetter,
     error::service::FailureKind,
     simulation::model::harness::{Harness, horizon, millis, name, next, seconds, take, within},
-    wire::envelope,
 };
 
 // A7

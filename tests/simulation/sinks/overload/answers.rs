@@ -10,7 +10,6 @@ use tokio::time::Duration;
 use super::{Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
 use crate::{
     DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, horizon, seconds},
@@ -19,6 +18,7 @@ use crate::{
         pipelines::steps::{Item, Transactions, index, items, to_end},
         sinks::database::dead,
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

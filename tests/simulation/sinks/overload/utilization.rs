@@ -12,7 +12,6 @@ use tokio::time::{Duration, Instant, sleep};
 use super::{TOO_MANY, one_attempt};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, TryChunkStreamExt,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{Harness, millis, seconds},
@@ -21,6 +20,7 @@ use crate::{
         pipelines::steps::{Item, Transactions, items},
         sinks::database::{dead, during},
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
 

@@ -12,7 +12,6 @@ use tokio::time::sleep;
 use super::super::{Program, Refuses, Service, TOO_MANY, readme};
 use crate::{
     DeliveryStreamExt, HandlerError, HealthLimits, StatsHandle, TryChunkStreamExt,
-    database::recovery::{DatabaseFailure, FaultKind},
     simulation::{
         model::{
             harness::{CapturedLogs, Harness, millis, seconds},
@@ -21,6 +20,7 @@ use crate::{
         pipelines::steps::{Item, Items, Transactions, items},
         sinks::database::during,
     },
+    sinks::database::recovery::{DatabaseFailure, FaultKind},
 };
 
 const WARNING: &str = "the consumer keeps falling behind";

@@ -1,0 +1,114 @@
+//! Information about the user's pipeline, shared between the stream, its downstream steps and the shards.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering},
+};
+
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+
+use crate::{
+    config::timing::{DROP_CONFIRMATION_DELAY, MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
+    engine::state::{
+        lifecycle::input_end::InputEnd,
+        progress::{stage::ResequenceStage, tracker::AckedRecord},
+        queues::due_drops::DueDrops,
+        waiting_shards::WaitingShards,
+    },
+    types::id::ShardId,
+    util::mutex::lock,
+};
+
+/// The shape of the pipeline and the work in flight in it. Used to decide when to flush, settle and end.
+#[derive(Debug, Default)]
+pub(crate) struct PipelineState {
+    /// Tracks the polls of parallel calls that are in progress. Such a poll cannot be cancelled.
+    pub(crate) parallel_polls: TaskTracker,
+    /// The number of record holders that keep a bounded read from ending.
+    ///
+    /// A holder decrements the count with `Release` and the stream loads it with `Acquire`. So a stream that reads zero
+    /// also sees every record that the holders nacked.
+    pub(crate) pending_work: AtomicUsize,
+    /// Whether the most recently taken lease is kept only in memory, and so ends with the process.
+    pub(crate) leases_in_memory: AtomicBool,
+    /// Whether the pipeline ends in `handle`.
+    pub(crate) ends_in_handle: AtomicBool,
+    /// Whether the pipeline ends in `process_chunks`.
+    pub(crate) ends_in_process_chunks: AtomicBool,
+    /// Whether the pipeline ends in `process` or a built-in sink.
+    pub(crate) ends_in_process: AtomicBool,
+    pub(crate) due_drops: DueDrops,
+    /// Whether a delivery was dropped without an outcome, and the stream has not been polled since.
+    pub(crate) has_unseen_drop: AtomicBool,
+    /// When a delivery was last nacked because it was dropped.
+    pub(crate) failed_by_drop_at: Mutex<Option<Instant>>,
+    /// Whether the close has begun right after that.
+    pub(crate) is_closed_after_drop: AtomicBool,
+    /// Whether a shard may be searching for a record that ends the program (A18). Only the stream changes this.
+    pub(crate) has_crash_search: AtomicBool,
+    /// One more than the serial number of the only shard that may deliver, or 0 if all may.
+    turn: AtomicUsize,
+    pub(crate) waiting_shards: WaitingShards,
+    pub(crate) input_end: Arc<InputEnd>,
+    /// Whether the pipeline contains a step that collects chunks.
+    pub(crate) has_chunks: AtomicBool,
+    /// Whether the pipeline contains a `split_each`.
+    pub(crate) has_split_each: AtomicBool,
+    /// Whether any record has been inserted into an `AckSet`, by a fold or by the user.
+    pub(crate) has_sets: AtomicBool,
+    /// The newest acknowledged record of the shard that has most recently ended here with such a record.
+    pub(crate) last_ack_of_ended_shard: Mutex<Option<(ShardId, AckedRecord)>>,
+    /// Whether an error has overtaken parts that `split_each` was holding back.
+    pub(crate) has_overtaken_parts: AtomicBool,
+    /// Whether the last record went into a batch and the stream will be polled again immediately, with no user code in
+    /// between. The stream can then reuse its last clock reading.
+    pub(crate) is_filling_batch: AtomicBool,
+    /// Whether the stream's last poll yielded an item, and the stream has not been polled since.
+    pub(crate) awaits_next_poll: AtomicBool,
+    /// The highest resequencing stage that any delivery has reached.
+    pub(super) last_stage: AtomicU8,
+    /// The serial number of the stream's last flush request.
+    pub(crate) flush_request: AtomicU64,
+    /// The serial number of the shard whose `AckSet` most recently advanced a checkpoint, and when it did. `None` if an
+    /// `AckSet` of that shard has failed since.
+    pub(crate) last_commit: Mutex<Option<(usize, Instant)>>,
+}
+
+impl PipelineState {
+    /// Returns the highest resequencing stage that any delivery has reached.
+    pub(crate) fn reached_stage(&self) -> ResequenceStage {
+        ResequenceStage(self.last_stage.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether a delivery was nacked by a drop so recently that its error may still be on its way.
+    pub(crate) fn has_recent_drop(&self, now: Instant) -> bool {
+        lock(&self.failed_by_drop_at).is_some_and(|at| now - at < DROP_CONFIRMATION_DELAY)
+    }
+
+    /// Lets only the shard with this serial number deliver new records, or all shards for `None`.
+    pub(crate) fn set_turn(&self, shard: Option<usize>) {
+        self.turn.store(shard.map_or(0, |serial| serial + 1), Ordering::SeqCst);
+    }
+
+    #[inline]
+    pub(crate) fn allows_shard(&self, serial: usize) -> bool {
+        [0, serial + 1].contains(&self.turn.load(Ordering::SeqCst))
+    }
+
+    /// Returns whether the last step is known to keep probes from a sink that stores positions.
+    pub(crate) fn stops_probes(&self) -> bool {
+        self.ends_in_process.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of records to which the probes of an inferred outage grow.
+    #[inline]
+    pub(crate) fn max_probe_records(&self) -> usize {
+        if self.ends_in_process_chunks.load(Ordering::Relaxed) { MAX_CHUNK_PROBE_RECORDS } else { MAX_PROBE_RECORDS }
+    }
+
+    /// Returns whether the last step guarantees that its dead letters are written, so that a drain waits for them (A7).
+    pub(crate) fn awaits_dead_letters(&self) -> bool {
+        self.ends_in_handle.load(Ordering::Relaxed) || self.ends_in_process_chunks.load(Ordering::Relaxed)
+    }
+}
