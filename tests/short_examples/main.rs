@@ -20,6 +20,7 @@ mod runs;
 #[path = "../integration/postgres/servers.rs"]
 mod servers;
 mod spawned_recipes;
+mod state;
 mod stops;
 mod storms;
 mod text;

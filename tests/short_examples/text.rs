@@ -6,7 +6,7 @@ const BATCHES: &str = include_str!("../../examples/batches.rs");
 const QUICKSTART: &str = include_str!("../../examples/quickstart.rs");
 const PAGER: &str = include_str!("../../examples/pager.rs");
 const NIGHTLY: &str = include_str!("../../examples/nightly.rs");
-const EXAMPLES: [(&str, &str); 13] = [
+const EXAMPLES: [(&str, &str); 14] = [
     ("batches", BATCHES),
     ("quickstart", QUICKSTART),
     ("pager", PAGER),
@@ -17,6 +17,7 @@ const EXAMPLES: [(&str, &str); 13] = [
     ("postgres", include_str!("../../examples/postgres.rs")),
     ("sqlite", include_str!("../../examples/sqlite.rs")),
     ("sqlx", include_str!("../../examples/sqlx.rs")),
+    ("state", include_str!("../../examples/state.rs")),
     ("http_publisher", include_str!("../../examples/http_publisher.rs")),
     ("traced_consumer", include_str!("../../examples/traced_consumer.rs")),
     ("webhook", include_str!("../../examples/webhook.rs")),
