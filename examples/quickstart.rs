@@ -50,5 +50,6 @@ async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
 
 async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
     // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
+    // The library only repeats the call, so your client must reconnect after an outage, as a pool does.
     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 }
