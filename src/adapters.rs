@@ -1,17 +1,22 @@
-//! Stream adapters ("steps") that sit between a stream of deliveries and the user's sink. They run only while they are
-//! polled, and reach the engine only through [`step`](crate::delivery::step), which lists the rules that a new adapter
-//! must follow.
+//! The streams and futures that the steps of a pipeline return.
 //!
-//! [`delivery_stream_ext`] adds the adapters as methods to every stream of deliveries, and adds `close_on` to
-//! [`closable`] streams.
-//!
-//! - [`concurrent`] runs a future for each delivery, and [`calls`] builds `handle` and `map_retrying` on top of it.
-//! - [`batches`] collects deliveries into batches, and [`process`] calls a handler for each batch. [`chunks`] collects
-//!   items of any type.
-//! - [`overload_queue`] holds the items that an overloaded sink has refused in `calls` or `process`, and decides which
-//!   item is retried next.
-//! - [`split`] turns a delivery into zero or more deliveries, and [`fold`] turns many deliveries into a single value.
-//! - [`order`] restores the order of a shard, and [`delivery_fn`] boxes the user's key and weight functions.
+//! The methods of [`DeliveryStreamExt`](crate::DeliveryStreamExt), [`Batches`](crate::Batches),
+//! [`ChunkStreamExt`](crate::ChunkStreamExt) and [`TryChunkStreamExt`](crate::TryChunkStreamExt) create them, so a
+//! program rarely has to name one. Their own methods configure the step, as [`Handle::timeout`] does, or end the
+//! pipeline, as [`TryChunksTimeout::process_chunks`] does. A step runs only while it is polled.
+
+// A step reaches the engine only through `delivery::step`, which lists the rules that a new step must follow.
+//
+// `delivery_stream_ext` adds the steps as methods to every stream of deliveries, and `close_on` to `closable` streams.
+//
+// - `concurrent` runs a future for each delivery, and `calls` builds `handle` and `map_retrying` on top of it.
+// - `batches` collects deliveries into batches, and `process` calls a handler for each batch. `chunks` collects items
+//   of any type.
+// - `overload_queue` holds the items that an overloaded sink has refused in `calls` or `process`, and decides which
+//   item is retried next.
+// - `split` turns a delivery into zero or more deliveries, and `fold` turns many deliveries into a single value.
+// - `order` restores the order of a shard, and `delivery_fn` boxes the user's key and weight functions.
+// - `glue_schemas` caches the lookups in the Glue Schema Registry.
 
 pub(crate) mod batches;
 pub(super) mod calls;
@@ -27,3 +32,20 @@ pub(crate) mod order;
 mod overload_queue;
 pub(crate) mod process;
 pub(crate) mod split;
+
+pub use self::{
+    calls::{handle::Handle, map_retrying::MapRetrying},
+    chunks::{
+        ChunksTimeout, TryChunksTimeout,
+        for_each::{ForEachChunk, TryForEachChunk},
+    },
+    concurrent::buffer_by::BufferBy,
+    fold::{FoldByShard, shard_folds::Folded},
+    order::Resequence,
+    process::{Process, process_chunks::ProcessChunks},
+    split::{
+        DecodeEach, FilterAcking, SplitEach,
+        parallel::{ParallelDecodeEach, ParallelSplitEach},
+    },
+};
+pub use crate::subscription::Tolerant;

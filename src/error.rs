@@ -435,7 +435,7 @@ pub enum KinesisError {
     ///
     /// The last of these ends the subscription, and leaves the records to the next run. In the other cases, the library
     /// keeps retrying, and yields this error once per `patience` interval.
-    /// [`SubscriptionStats::failing`](crate::SubscriptionStats::failing) shows the failure as soon as it starts.
+    /// [`SubscriptionStats::failing`](crate::stats::SubscriptionStats::failing) shows the failure as soon as it starts.
     #[error("stream {stream}: a failure has lasted for {} s, and only a person can end it", lasted.as_secs())]
     #[non_exhaustive]
     Lasting {
@@ -613,8 +613,8 @@ pub enum ErrorClass {
     /// only with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors).
     Transient,
     /// The library skipped records that the service no longer retains, and continues reading. The error is logged at
-    /// ERROR, and counted in [`SubscriptionStats::errors`](crate::SubscriptionStats::errors). The stream yields it only
-    /// with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors), or as the last item of a
+    /// ERROR, and counted in [`SubscriptionStats::errors`](crate::stats::SubscriptionStats::errors). The stream yields
+    /// it only with [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors), or as the last item of a
     /// [bounded read](crate::KinesisStream::stop_at).
     Loss,
     /// The failure needs an operator, and has persisted for the subscription's

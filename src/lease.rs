@@ -5,17 +5,18 @@
 //! *epoch* that increases with every take, and holds the [`Checkpoint`]. Every write carries its epoch, so the store
 //! can refuse late writes from an instance that has lost its lease.
 //!
-//! This module only stores leases. `coordination/renewer` renews them and writes the checkpoints.
+//! - [`MemoryLeaseStore`] keeps leases in memory, so they are lost when the process exits.
+//! - `EmbeddedLeaseStore`, with the feature `embedded`, keeps leases in a local file.
+//! - `DynamoDbLeaseStore`, with the feature `dynamodb`, keeps leases in a DynamoDB table that instances share.
+//! - `PostgresLeaseStore`, with the feature `postgres`, keeps leases in a PostgreSQL table that instances share.
 //!
-//! - [`MemoryLeaseStore`] (`memory`) keeps leases in memory, so they are lost when the process exits.
-//! - `EmbeddedLeaseStore` (`embedded`, a cargo feature) keeps leases in a local file.
-//! - `DynamoDbLeaseStore` (`dynamodb`, a cargo feature) keeps leases in a DynamoDB table that instances share.
-//! - `PostgresLeaseStore` (`postgres`, a cargo feature) keeps leases in a PostgreSQL table that instances share.
-//! - `contract` (a cargo feature) tests that a store meets the requirements of the trait.
-//!
-//! Most store calls come from `coordination`. In addition, a subscription reads the leases at startup if its stream is
-//! given by ARN, and `publishing/relays/successors` reads them too. Other modules only use the types. Read the trait
-//! first, then `memory`, which is the shortest implementation.
+//! The other types are for authors of stores. The `contract` module tests that a store meets the trait's requirements.
+
+// Read the trait first, then `memory`, which is the shortest implementation.
+//
+// This module only stores leases. Most store calls come from `engine/coordination`, whose `renewer` renews the leases
+// and writes the checkpoints. In addition, a subscription reads the leases at startup if its stream is given by ARN,
+// and `publishing/relays/successors` reads them too.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -37,9 +37,9 @@
 //!
 //! # A pipeline
 //!
-//! Chain the usual stream combinators, and end with [`process_chunks`](TryChunksTimeout::process_chunks), which keeps
-//! the upstream lookups running during a write. It acknowledges each chunk that is written, and halves a failed chunk
-//! to find the bad row. A record whose lookup fails is nacked, and so comes again:
+//! Chain the usual stream combinators, and end with [`process_chunks`](adapters::TryChunksTimeout::process_chunks),
+//! which keeps the upstream lookups running during a write. It acknowledges each chunk that is written, and halves a
+//! failed chunk to find the bad row. A record whose lookup fails is nacked, and so comes again:
 //!
 //! ```no_run
 //! use std::io::Write;
@@ -79,6 +79,7 @@
 //!
 //! async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
 //!     // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
+//!     // The library only repeats the call, so your client must reconnect after an outage, as a pool does.
 //!     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
 //! }
 //! ```
@@ -106,8 +107,8 @@
 //! down, and the call does not count against the record's attempts.
 //!
 //! A pipeline runs in one task, and therefore on one core. If your function is CPU-bound, add
-//! [`parallel`](Handle::parallel) to use every core. `map_retrying`, `decode_each` and `split_each` also have that
-//! method.
+//! [`parallel`](adapters::Handle::parallel) to use every core. `map_retrying`, `decode_each` and `split_each` also have
+//! that method.
 //!
 //! # Pages
 //!
@@ -147,9 +148,10 @@
 //! |---|---|
 //! | the connection, credentials and signals | [`KinesisBroker`] |
 //! | what to read, attempts, dead letters and limits | [`KinesisStream`] |
-//! | closing, pausing, seeking and statistics | [`Subscription`] |
-//! | the steps of a pipeline | [`DeliveryStreamExt`] |
-//! | leases and checkpoints | [`LeaseStore`] |
+//! | closing, pausing and seeking | [`Subscription`] |
+//! | statistics and health | [`StatsHandle`], [`stats`] |
+//! | the steps of a pipeline | [`DeliveryStreamExt`], [`adapters`] |
+//! | leases and checkpoints | [`LeaseStore`], [`lease`] |
 //! | exactly-once writes to a database | [`DatabaseSink`] |
 //! | publishing | [`Publisher`] |
 //! | errors | [`KinesisError`] |
@@ -203,7 +205,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod adapters;
+pub mod adapters;
 mod broker;
 mod client;
 mod config;
@@ -215,7 +217,7 @@ mod error;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
-mod lease;
+pub mod lease;
 mod monitoring;
 #[cfg(any(feature = "gzip", feature = "json", feature = "zstd"))]
 pub mod payload;
@@ -226,6 +228,7 @@ mod publishing;
 #[path = "../tests/simulation/mod.rs"]
 mod simulation;
 mod sinks;
+pub mod stats;
 mod subscription;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -252,20 +255,10 @@ pub use crate::sinks::archive;
 pub use crate::{
     adapters::{
         batches::{Batches, batch::Batch},
-        calls::{handle::Handle, handler_error::HandlerError, map_retrying::MapRetrying},
-        chunks::{
-            ChunkStreamExt, ChunksTimeout, TryChunkStreamExt, TryChunksTimeout,
-            for_each::{ForEachChunk, TryForEachChunk},
-        },
-        concurrent::buffer_by::BufferBy,
+        calls::handler_error::HandlerError,
+        chunks::{ChunkStreamExt, TryChunkStreamExt},
         delivery_stream_ext::DeliveryStreamExt,
-        fold::{FoldByShard, shard_folds::Folded},
-        order::Resequence,
-        process::{Process, batch_failures::BatchFailures, process_chunks::ProcessChunks},
-        split::{
-            DecodeEach, FilterAcking, SplitEach,
-            parallel::{ParallelDecodeEach, ParallelSplitEach},
-        },
+        process::batch_failures::BatchFailures,
     },
     broker::{ConnectedKinesisBroker, KinesisBroker},
     config::{
@@ -277,16 +270,10 @@ pub use crate::{
         ErrorClass, KinesisError,
         service::{Action, FailureKind, ServiceFailure, StoreError, StoreErrorKind},
     },
-    lease::{
-        Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Renewal, Seen, StoreFuture, Take,
-        UnreadableLease, Write,
-    },
+    lease::{Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, QuietMark, Renewal, Seen, Take, Write},
     monitoring::status::{
-        health::{Health, HealthLimits, Stall},
-        stats::{
-            ErrorCounts, LeaseCounts, OngoingFailure, ShardState, ShardStats, SinkFailure, SubscriptionState,
-            SubscriptionStats,
-        },
+        health::{Health, HealthLimits},
+        stats::SubscriptionState,
     },
     position::{
         Checkpoint, KinesisPosition,
@@ -299,17 +286,14 @@ pub use crate::{
         publisher::Publisher,
         record::{Outgoing, PublishOrder, Published},
         sink::PublishSink,
-        stats::{PublishFailures, PublishStats},
     },
     sinks::database::{SinkDatabase, fault::DatabaseFault, sink::DatabaseSink},
     subscription::{
-        Subscription, Tolerant, close::Closer, descriptor::KinesisStream, pause::Pauser, seek::Seeker,
-        stats_handle::StatsHandle,
+        Subscription, close::Closer, descriptor::KinesisStream, pause::Pauser, seek::Seeker, stats_handle::StatsHandle,
     },
     types::{
-        close_report::{CloseReport, OpenShard, PeerShard, ReadShard},
+        close_report::{CloseReport, ReadShard},
         commit::Commit,
-        crash_loop::CrashLoop,
         extended_sequence_number::ExtendedSequenceNumber,
         id::{SequenceNumber, ShardId},
         record::{Headers, Record},
@@ -378,6 +362,9 @@ mod manual {
 
     #[doc = include_str!("../docs/publishing.md")]
     struct Publishing;
+
+    #[doc = include_str!("../docs/state.md")]
+    struct State;
 
     #[doc = include_str!("../docs/testing.md")]
     struct Testing;

@@ -23,8 +23,8 @@
 //! | write batches | [`batches`] | is passed on |
 //! | write batches, and settle them automatically | [`batches`] and [`process`] | ends the pipeline; an error from the handler halves the batch |
 //! | collect results into chunks | [`try_chunks_timeout`] | is passed on after the preceding items |
-//! | write these chunks, and settle them automatically | [`process_chunks`](crate::TryChunksTimeout::process_chunks) | ends the pipeline; an error from the handler halves the chunk |
-//! | write these chunks, and settle them yourself | [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk) | ends the pipeline, after the preceding chunks |
+//! | write these chunks, and settle them automatically | [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) | ends the pipeline; an error from the handler halves the chunk |
+//! | write these chunks, and settle them yourself | [`try_for_each_chunk`](crate::adapters::TryChunksTimeout::try_for_each_chunk) | ends the pipeline, after the preceding chunks |
 //! | collect any items into chunks | [`chunks_timeout`], [`ready_chunks`] | is an item in the chunk |
 //! | feed a sink | [`forward`] | ends the pipeline |
 //!

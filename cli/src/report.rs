@@ -7,7 +7,7 @@ use std::{
 };
 
 use comfy_table::Color;
-use kinesis_stream::{Checkpoint, CrashLoop, Lease, Leases, ShardId};
+use kinesis_stream::{Checkpoint, Lease, Leases, ShardId, stats::CrashLoop};
 use serde::Serialize;
 use tokio::time::Instant;
 

@@ -27,8 +27,8 @@ use crate::{
 /// [`prelude`](crate::prelude).
 ///
 /// The trait is implemented for every stream of `Result<Delivery<T>, E>`, including a
-/// [`Subscription`](crate::Subscription), a [`Tolerant`](crate::Tolerant) subscription, and the streams that `map_ok`,
-/// `err_into` and other combinators make from them.
+/// [`Subscription`](crate::Subscription), a [`Tolerant`](crate::adapters::Tolerant) subscription, and the streams that
+/// `map_ok`, `err_into` and other combinators make from them.
 pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized {
     /// Calls `f` for up to `n` items concurrently, settles each item according to the result, and closes the
     /// subscription at the end. An `n` of 0 counts as 1.
@@ -156,8 +156,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// If [`in_key_order`](Handle::in_key_order) or [`buffer_by_key`](Self::buffer_by_key) follows, the items of one
     /// partition key get their calls one at a time and in order, and a failing item delays only its key. To overlap
     /// the calls of one key instead, put [`resequence`](Self::resequence) after this step, which makes a failing item
-    /// delay its whole shard. [`buffer_by_shard`](Self::buffer_by_shard) and [`in_order`](crate::Process::in_order) do
-    /// that by themselves.
+    /// delay its whole shard. [`buffer_by_shard`](Self::buffer_by_shard) and
+    /// [`in_order`](crate::adapters::Process::in_order) do that by themselves.
     ///
     /// This step knows neither the key of a later [`buffer_by`](Self::buffer_by), nor a step behind a channel. Without
     /// `resequence`, such a keyed step ends the subscription with [`Invalid`](crate::KinesisError::Invalid) before its
@@ -225,8 +225,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// - **It ends** once the source has ended and all futures have finished.
     /// - **Its futures run only while it is polled,** as with any buffered stream. If your downstream code stops
     ///   polling for a while, a timeout inside `f` keeps running, and may expire although the work was done. Keep the
-    ///   downstream code short, or write with [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk),
-    ///   which keeps polling.
+    ///   downstream code short, or write with
+    ///   [`try_for_each_chunk`](crate::adapters::TryChunksTimeout::try_for_each_chunk), which keeps polling.
     ///
     /// # Order
     ///
@@ -430,8 +430,9 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     /// redelivered, so no part is yielded twice. If a downstream step nacks a record, the shard waits, and the
     /// redelivery is yielded first. Errors are passed through immediately.
     ///
-    /// A later [`process`](crate::Batches::process), [`process_chunks`](crate::TryChunksTimeout::process_chunks) or
-    /// [`handle`](Self::handle) with one slot keeps this order when its calls fail.
+    /// A later [`process`](crate::Batches::process),
+    /// [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) or [`handle`](Self::handle) with one slot
+    /// keeps this order when its calls fail.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

@@ -20,7 +20,8 @@ pub enum TooOld {
     /// The record is written to the [`dead_letter`](crate::KinesisStream::dead_letter) stream, and is settled once that
     /// write succeeds.
     DeadLetter,
-    /// The record is settled without being delivered. [`ShardStats::too_old`](crate::ShardStats::too_old) counts it.
+    /// The record is settled without being delivered. [`ShardStats::too_old`](crate::stats::ShardStats::too_old) counts
+    /// it.
     Skip,
 }
 

@@ -416,7 +416,7 @@ impl<T> Delivery<T> {
     ///
     /// The whole subscription then pauses delivery and keeps its leases. It delivers one record at a time as a probe,
     /// with a jittered backoff that doubles from 0.1 s to at most 4 s. The first acknowledgement ends the outage.
-    /// [`health`](crate::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
+    /// [`health`](crate::stats::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
     ///
     /// If your handler cannot distinguish an outage from a poison record, nack the record. The library then
     /// [infers](crate::KinesisStream::max_attempts) an outage when every record fails.

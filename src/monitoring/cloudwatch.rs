@@ -53,12 +53,12 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 ///
 /// | metric | value |
 /// |---|---|
-/// | `Lag` | The largest [`behind`](crate::ShardStats::behind) of the held shards in seconds, if any is known. |
-/// | `WorkLag` | The largest [`work_lag`](crate::ShardStats::work_lag) in seconds, if any is known. |
+/// | `Lag` | The largest [`behind`](crate::stats::ShardStats::behind) of the held shards in seconds, if any is known. |
+/// | `WorkLag` | The largest [`work_lag`](crate::stats::ShardStats::work_lag) in seconds, if any is known. |
 /// | `Stalled` | 1 if the [health](Self::health_limits) is stalled or denied, or a lease was given up because reads failed. |
 /// | `Leases` | The number of shards that this instance holds. |
 /// | `Losses` | Errors of the class [`Loss`](crate::ErrorClass::Loss) since the previous line. |
-/// | `GivenUp` | Records that were [set aside](crate::ShardStats::spent) since the previous line. |
+/// | `GivenUp` | Records that were [set aside](crate::stats::ShardStats::spent) since the previous line. |
 /// | `Acked` | Deliveries acknowledged since the previous line. |
 /// | `Starts` | 1 in the first line of a subscription, which has no other metric and no `health`, and 0 later. |
 ///
@@ -69,7 +69,7 @@ fn start_output(writer: impl io::Write + Send + 'static) -> StartedOutput {
 ///
 /// | metric | value |
 /// |---|---|
-/// | `PublishFailed` | Accepted records that [failed](crate::PublishStats::failed) or were cancelled since the previous line. |
+/// | `PublishFailed` | Accepted records that [failed](crate::stats::PublishStats::failed) or were cancelled since the previous line. |
 /// | `PublishAge` | The age of the oldest record in flight in seconds, or 0. |
 ///
 /// [`shutdown`](crate::ConnectedKinesisBroker::shutdown) and the shutdown of the runtime wait for the last lines to be
@@ -95,7 +95,7 @@ impl CloudWatchMetrics {
     }
 
     /// Sets the limits that are used to evaluate each subscription for the `Stalled` metric and the `health` member, as
-    /// in [`health_within`](crate::SubscriptionStats::health_within). The default is [`HealthLimits::default`].
+    /// in [`health_within`](crate::stats::SubscriptionStats::health_within). The default is [`HealthLimits::default`].
     ///
     /// This example is for a handler whose calls take up to 15 minutes. In that case, also raise `MaxWorkLagSeconds` in
     /// the alarms.

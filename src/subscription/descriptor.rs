@@ -101,11 +101,11 @@ impl KinesisStream {
     ///
     /// **Configure dead letters if your program can give up on a record.** Without dead letters, such a record is
     /// yielded in [`KinesisError::AttemptsSpent`] and stays unsettled, so every start delivers it again. If your
-    /// program ignores the error, the shard stalls, which the log and [`health`](crate::SubscriptionStats::health)
-    /// report. To discard such records, use a [`dead_letter_with`](Self::dead_letter_with) function that stores
-    /// nothing. A sink with a custom [`resume_from`](Self::resume_from) resumes at its stored position, even if that
-    /// position is past a record that the sink rejected, or named as failed in a
-    /// [`BatchFailures`](crate::BatchFailures).
+    /// program ignores the error, the shard stalls, which the log and
+    /// [`health`](crate::stats::SubscriptionStats::health) report. To discard such records, use a
+    /// [`dead_letter_with`](Self::dead_letter_with) function that stores nothing. A sink with a custom
+    /// [`resume_from`](Self::resume_from) resumes at its stored position, even if that position is past a record that
+    /// the sink rejected, or named as failed in a [`BatchFailures`](crate::BatchFailures).
     ///
     /// # Names and ARNs
     ///
@@ -203,7 +203,8 @@ impl KinesisStream {
     /// # use kinesis_stream::{SinkClaim, SinkPosition, ShardId};
     /// # #[derive(Clone)] struct Sink;
     /// # impl Sink {
-    /// #     async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> { Ok((epoch, None)) }
+    /// #     async fn claim(&self, _: &ShardId, epoch: u64) -> std::io::Result<(u64, Option<SinkPosition>)> {
+    /// Ok((epoch, None)) }
     /// #     async fn write(&self, _: &Batch) -> std::io::Result<()> { Ok(()) }
     /// # }
     ///
@@ -338,7 +339,8 @@ impl KinesisStream {
     /// detect the records written earlier:** remove this setting until the records that were written under `AUTO`
     /// have expired.
     ///
-    /// [`ShardStats::foreign_hash_keys`](crate::ShardStats::foreign_hash_keys) counts the discarded user records.
+    /// [`ShardStats::foreign_hash_keys`](crate::stats::ShardStats::foreign_hash_keys) counts the discarded user
+    /// records.
     pub fn discard_foreign_hash_keys(mut self) -> Self {
         self.settings.aggregates = AggregateMode::DiscardForeign;
         self
@@ -347,7 +349,7 @@ impl KinesisStream {
     /// Yields the errors that the library handles itself: those of the classes
     /// [`Transient`](crate::ErrorClass::Transient), such as a failed read, and [`Loss`](crate::ErrorClass::Loss). Off
     /// by default: they are only logged, and counted in
-    /// [`SubscriptionStats::errors`](crate::SubscriptionStats::errors).
+    /// [`SubscriptionStats::errors`](crate::stats::SubscriptionStats::errors).
     ///
     /// The stream continues after such an error, but a `try_` pipeline ends at it. To watch these errors without that,
     /// use [`tolerant_with`](crate::Subscription::tolerant_with), which hides them even with this setting.
@@ -554,7 +556,7 @@ impl KinesisStream {
     /// again, regardless of its attempts.
     ///
     /// Only a record that keeps ending the program has its attempts counted in the lease row. With dead letters, it is
-    /// set aside after this many, but at least three. See [`CrashLoop`](crate::CrashLoop).
+    /// set aside after this many, but at least three. See [`CrashLoop`](crate::stats::CrashLoop).
     ///
     /// # Outages
     ///
@@ -702,7 +704,8 @@ impl KinesisStream {
     /// times, so a limit of a few seconds is not exact either. A record with an unknown arrival time is delivered.
     ///
     /// An old record is settled in shard order: the checkpoint passes it together with the records before it.
-    /// [`ShardStats::too_old`](crate::ShardStats::too_old) counts old records, and a warning is logged for the first.
+    /// [`ShardStats::too_old`](crate::stats::ShardStats::too_old) counts old records, and a warning is logged for the
+    /// first.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -826,8 +829,8 @@ impl KinesisStream {
     /// The default is 64 MiB, which fits six pages of the maximum size.
     ///
     /// Each record counts as its data, its partition key and 192 bytes of overhead, so empty records count too.
-    /// [`SubscriptionStats::bytes_held`](crate::SubscriptionStats::bytes_held) shows the current value. At the limit,
-    /// no read starts until records are delivered, regardless of the number of shards.
+    /// [`SubscriptionStats::bytes_held`](crate::stats::SubscriptionStats::bytes_held) shows the current value. At the
+    /// limit, no read starts until records are delivered, regardless of the number of shards.
     ///
     /// A read starts once there is capacity to reserve the bytes that it may return:
     ///
@@ -983,7 +986,8 @@ impl KinesisStream {
     /// Sets the maximum number of shards that this instance reads concurrently: at least 1, unlimited by default.
     ///
     /// If no instance has capacity for a shard, the shard is not read:
-    /// [`SubscriptionStats::unowned`](crate::SubscriptionStats::unowned) counts these shards, and a warning is logged.
+    /// [`SubscriptionStats::unowned`](crate::stats::SubscriptionStats::unowned) counts these shards, and a warning is
+    /// logged.
     ///
     /// Such a shard still gets a lease row. So with [`latest`](KinesisPosition::latest), it starts at the time of the
     /// consumer's first start, whichever instance reads it later.

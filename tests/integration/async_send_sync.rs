@@ -5,13 +5,15 @@ use std::{error::Error, fmt::Debug, pin::Pin, sync::Arc};
 use bytes::Bytes;
 use futures::{Sink, Stream, TryStreamExt, stream::FusedStream};
 use kinesis_stream::{
-    Acker, Action, Batch, BatchFailures, Batches, BufferBy, Checkpoint, ChunksTimeout, CloseReport, Closer, Commit,
-    ConnectedKinesisBroker, Delivery, DeliveryStreamExt, DynamoDbLeaseStore, EmbeddedLeaseStore, ErrorClass,
-    FailureKind, Headers, Held, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey,
-    LeaseStore, LeaseToken, MemoryLeaseStore, OnDrop, OpenShard, Outgoing, PublishError, PublishOrder, PublishSink,
-    PublishStats, PublishTo, Published, Publisher, Record, Seen, SequenceNumber, ServiceFailure, ShardId, ShardState,
-    ShardStats, StatsHandle, StoreError, Subscription, SubscriptionStats, Take, Tolerant, TooOld, TryChunkStreamExt,
-    TryChunksTimeout, TryMapError, Write, commit_all,
+    Acker, Action, Batch, BatchFailures, Batches, Checkpoint, CloseReport, Closer, Commit, ConnectedKinesisBroker,
+    Delivery, DeliveryStreamExt, DynamoDbLeaseStore, EmbeddedLeaseStore, ErrorClass, FailureKind, Headers, Held,
+    KinesisBroker, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore, LeaseToken,
+    MemoryLeaseStore, OnDrop, Outgoing, PublishError, PublishOrder, PublishSink, PublishTo, Published, Publisher,
+    Record, Seen, SequenceNumber, ServiceFailure, ShardId, StatsHandle, StoreError, Subscription, Take, TooOld,
+    TryChunkStreamExt, TryMapError, Write,
+    adapters::{BufferBy, ChunksTimeout, Tolerant, TryChunksTimeout},
+    commit_all,
+    stats::{OpenShard, PublishStats, ShardState, ShardStats, SubscriptionStats},
     testing::{TestItem, TestRecord, TestSubscription, Verdict, VerdictHandle, Verdicts},
 };
 

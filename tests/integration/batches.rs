@@ -168,7 +168,7 @@ async fn a_poison_record_of_a_batch_becomes_a_dead_letter_and_every_other_record
     let close = async {
         eventually("all records are settled", async || {
             let shards = stats.snapshot().shards;
-            let sum = |of: fn(&kinesis_stream::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
+            let sum = |of: fn(&kinesis_stream::stats::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
             (sum(|shard| shard.acked), sum(|shard| shard.dead_letters)) == (63, 1)
         })
         .await;

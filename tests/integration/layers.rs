@@ -30,6 +30,7 @@ const ORDER: &[&str] = &[
     "engine::coordination",
     "delivery",
     "publishing",
+    "stats",
     "subscription",
     "adapters",
     "sinks::archive",

@@ -16,7 +16,7 @@ use std::{
 use futures::{FutureExt, StreamExt};
 use kinesis_stream::{
     Checkpoint, Delivery, ErrorClass, Held, KinesisBroker, KinesisStream, Lease, LeaseKey, LeaseStore, Leases,
-    MemoryLeaseStore, Renewal, Seen, StoreFuture, Subscription, Take, Write,
+    MemoryLeaseStore, Renewal, Seen, Subscription, Take, Write, lease::StoreFuture,
 };
 use kinesis_stream_support::{AwsError, Emulator, Op, Rng, Shard, chain, seeds};
 use tokio::{

@@ -1,7 +1,8 @@
 //! A user's lease store that forwards to a `MemoryLeaseStore`.
 
 use kinesis_stream::{
-    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, StoreFuture, Take, Write,
+    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, Take, Write,
+    lease::StoreFuture,
 };
 use tokio::time::{Duration, Instant};
 

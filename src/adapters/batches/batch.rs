@@ -177,8 +177,8 @@ impl<T> Batch<T> {
     /// Under `resume_from`, the position of a batch of [`process`](crate::Batches::process) is exact. Otherwise the
     /// position stops before an unsettled record that was nacked or is still in an upstream step. With
     /// [parts](Delivery::split), [keyed batches](crate::Batches::group_by) or
-    /// [`process_chunks`](crate::TryChunksTimeout::process_chunks), it stops before any record that is neither settled
-    /// nor entirely in this batch.
+    /// [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks), it stops before any record that is
+    /// neither settled nor entirely in this batch.
     ///
     /// The position may therefore be missing, or lie before some rows of this batch, which a restart then repeats.
     /// **Write the rows even then.** If you acknowledge such a batch without having accessed its deliveries, they are
@@ -205,9 +205,9 @@ impl<T> Batch<T> {
     /// Read that position in the same transaction that writes the deliveries. An earlier transaction whose outcome you
     /// never learned may have taken effect, and this method then leaves its records out.
     ///
-    /// An [`in_order`](crate::Process::in_order) handler that stores the position of a batch must fail either the whole
-    /// batch or none of it. If `stored` covers a record that the handler has failed individually, this method returns
-    /// the whole retried batch, and the subscription ends with [`Invalid`](KinesisError::Invalid).
+    /// An [`in_order`](crate::adapters::Process::in_order) handler that stores the position of a batch must fail either
+    /// the whole batch or none of it. If `stored` covers a record that the handler has failed individually, this method
+    /// returns the whole retried batch, and the subscription ends with [`Invalid`](KinesisError::Invalid).
     ///
     /// ```
     /// # use kinesis_stream::{Batch, SinkPosition};

@@ -91,7 +91,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// 0 is treated as 1.
     ///
     /// A longer burst of one key delays the other keys of its shard, so set the limit above your longest burst. See
-    /// [`BufferBy::max_waiting`](crate::BufferBy::max_waiting) for details.
+    /// [`BufferBy::max_waiting`](crate::adapters::BufferBy::max_waiting) for details.
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

@@ -101,7 +101,7 @@ impl HandlerError {
     ///
     /// A `timeout` limits each call, but not the backoff. A close, a hand-over, a seek or a [`Pauser`](crate::Pauser)
     /// ends the backoff within a second, and [`max_age`](crate::KinesisStream::max_age) still applies. A record that is
-    /// refused for minutes is reported as a [stall](crate::Stall::Unsettled).
+    /// refused for minutes is reported as a [stall](crate::stats::Stall::Unsettled).
     ///
     /// ```
     /// use kinesis_stream::prelude::*;

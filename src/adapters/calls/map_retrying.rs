@@ -57,7 +57,7 @@ impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     }
 
     /// Runs each call in its own task, so that the calls use all worker threads of the runtime. The calls also keep
-    /// running while the stream is not polled. See [`Handle::parallel`](crate::Handle::parallel) for details.
+    /// running while the stream is not polled. See [`Handle::parallel`](crate::adapters::Handle::parallel) for details.
     ///
     /// At most `n` results are ready at a time, so collect them with `chunks_timeout` rather than `ready_chunks`.
     ///

@@ -17,7 +17,7 @@ use crate::{
     util::yielding::YieldPoint,
 };
 
-/// The future returned by [`try_for_each_chunk`](crate::TryChunksTimeout::try_for_each_chunk).
+/// The future returned by [`try_for_each_chunk`](crate::adapters::TryChunksTimeout::try_for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project]
 pub struct TryForEachChunk<S, T, E, Fut, F> {
@@ -55,7 +55,7 @@ impl<S: fmt::Debug, T, E, Fut, F> fmt::Debug for TryForEachChunk<S, T, E, Fut, F
     }
 }
 
-/// The future returned by [`for_each_chunk`](crate::ChunksTimeout::for_each_chunk).
+/// The future returned by [`for_each_chunk`](crate::adapters::ChunksTimeout::for_each_chunk).
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 #[pin_project]
 pub struct ForEachChunk<S, T, Fut, F> {

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The records of a batch that a handler could not process. The handler of [`process`](crate::Batches::process) or
-/// [`process_chunks`](crate::TryChunksTimeout::process_chunks) returns this type.
+/// [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) returns this type.
 ///
 /// Failed records are identified by their index in the batch. All other records are done.
 ///

@@ -84,7 +84,7 @@ where
     ///
     /// Later rows can overtake the rows of a failed call. Behind [`resequence`](crate::DeliveryStreamExt::resequence),
     /// they cannot: a failed row is retried in place, and the later rows of its shard wait until it has succeeded or is
-    /// set aside, as with [`in_order`](crate::Process::in_order). Other shards continue.
+    /// set aside, as with [`in_order`](crate::adapters::Process::in_order). Other shards continue.
     ///
     /// # Blocking calls
     ///
@@ -159,8 +159,8 @@ impl<S, T, E, F, Fut: Future> ProcessChunks<S, T, E, F, Fut> {
     /// Sets how long a single call may take. There is no limit by default.
     ///
     /// A call that exceeds the limit is cancelled, and its chunk is halved as after an error. For a row that times out
-    /// alone, the rule of [`Handle::timeout`](crate::Handle::timeout) applies: the row's last attempt counts only once
-    /// the sink is known to work.
+    /// alone, the rule of [`Handle::timeout`](crate::adapters::Handle::timeout) applies: the row's last attempt counts
+    /// only once the sink is known to work.
     ///
     /// Nothing can cancel a blocking write. If such a write still holds the batch at the timeout, the next call waits
     /// until the write has dropped it.

@@ -16,7 +16,7 @@ use crate::delivery::{
     step::{DrainWait, MAX_WAITING_ITEMS, StepInput, StepRole},
 };
 
-/// The stream returned by [`DecodeEach::parallel`](crate::DecodeEach::parallel).
+/// The stream returned by [`DecodeEach::parallel`](crate::adapters::DecodeEach::parallel).
 #[pin_project(project = PinnedDecoder)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ParallelDecodeEach<S, T, U, E, F> {
@@ -135,7 +135,7 @@ impl<S: fmt::Debug, T, U, E, F> fmt::Debug for ParallelDecodeEach<S, T, U, E, F>
     }
 }
 
-/// The stream returned by [`SplitEach::parallel`](crate::SplitEach::parallel).
+/// The stream returned by [`SplitEach::parallel`](crate::adapters::SplitEach::parallel).
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct ParallelSplitEach<S, T, U, E, F> {

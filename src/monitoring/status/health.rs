@@ -57,7 +57,7 @@ impl HealthLimits {
         self
     }
 
-    /// Sets the limit on a shard's [work lag](crate::ShardStats::work_lag). The default is the larger of
+    /// Sets the limit on a shard's [work lag](crate::stats::ShardStats::work_lag). The default is the larger of
     /// [`behind`](Self::behind) and [`unsettled`](Self::unsettled).
     ///
     /// A smaller lag also counts as [`Behind`](Health::Behind) once it has kept growing for three minutes while the

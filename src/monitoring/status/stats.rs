@@ -59,8 +59,8 @@ pub struct SubscriptionStats {
     /// The total time that the pipeline's task has spent computing or blocked, summed over all its steps.
     ///
     /// If this grows by nearly one second per second, a single core is the bottleneck. Work that
-    /// [`parallel`](crate::Handle::parallel) moves to other threads does not count. Zero unless the pipeline ends in
-    /// `handle`, `process`, a database sink or an archive.
+    /// [`parallel`](crate::adapters::Handle::parallel) moves to other threads does not count. Zero unless the pipeline
+    /// ends in `handle`, `process`, a database sink or an archive.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub busy_time: Duration,
     /// The total time during which some step was running as many concurrent calls as its `n` allows.

@@ -81,7 +81,7 @@ impl<T, C: Encoder<T>> Files<T, C> {
     ///
     /// Once the open files take half of the memory that commits are not using, the shards with the most data commit
     /// early. The archive logs a warning the first time. At the limit, the archive applies backpressure until a commit
-    /// frees memory. See [`archive_bytes`](crate::SubscriptionStats::archive_bytes).
+    /// frees memory. See [`archive_bytes`](crate::stats::SubscriptionStats::archive_bytes).
     pub fn max_total_bytes(self, bytes: usize) -> Self {
         Self { max_total_bytes: Some(bytes), ..self }
     }

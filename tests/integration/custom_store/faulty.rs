@@ -7,7 +7,8 @@ use std::{
 
 use futures::{FutureExt, future};
 use kinesis_stream::{
-    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, StoreFuture, Take, Write,
+    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, Take, Write,
+    lease::StoreFuture,
 };
 
 /// The outcome of a call.

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use kinesis_stream::{
-    Checkpoint, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, ShardId, StoreError, StoreFuture, Take, Write,
+    Checkpoint, Held, Lease, LeaseKey, LeaseStore, Leases, Renewal, Seen, ShardId, StoreError, Take, Write,
+    lease::StoreFuture,
 };
 
 /// A store as a user would write one over a database: a table of text columns.

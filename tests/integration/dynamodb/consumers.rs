@@ -242,7 +242,7 @@ async fn the_subscriptions_of_a_broker_share_their_scans_and_balance_across_thei
         fleet.push((broker, subscriptions));
     }
     let holds = |subscription: &&Subscription| {
-        subscription.stats().shards.iter().any(|shard| shard.state == kinesis_stream::ShardState::Reading)
+        subscription.stats().shards.iter().any(|shard| shard.state == kinesis_stream::stats::ShardState::Reading)
     };
     let is_even = async || fleet.iter().all(|(_, subscriptions)| subscriptions.iter().filter(holds).count() == 2);
     eventually("each instance reads two streams", is_even).await;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt};
 use kinesis_stream::{
-    Checkpoint, Commit, Held, KinesisPosition, LeaseKey, LeaseStore, MemoryLeaseStore, ShardState, Subscription, Take,
-    Write, commit_all,
+    Checkpoint, Commit, Held, KinesisPosition, LeaseKey, LeaseStore, MemoryLeaseStore, Subscription, Take, Write,
+    commit_all, stats::ShardState,
 };
 use kinesis_stream_support::Harness;
 use tokio::time::Duration;

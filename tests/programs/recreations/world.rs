@@ -9,8 +9,8 @@ use std::{
 };
 
 use kinesis_stream::{
-    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, StoreFuture, Take, Write,
-    prelude::*,
+    Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, Take, Write,
+    lease::StoreFuture, prelude::*,
 };
 use kinesis_stream_support::Op;
 use serde_json::{Value, json};

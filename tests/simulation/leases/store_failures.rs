@@ -4,7 +4,7 @@ use futures::StreamExt;
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use crate::{
-    Health, Stall,
+    Health,
     delivery::Delivery,
     error::{KinesisError, service::StoreError},
     simulation::model::{
@@ -12,6 +12,7 @@ use crate::{
         script::{Fault, Rule},
         scripted_table::TableOp,
     },
+    stats::Stall,
     subscription::Subscription,
     types::commit::Commit,
 };

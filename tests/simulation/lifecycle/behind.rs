@@ -12,12 +12,13 @@ use tokio::{
 };
 
 use crate::{
-    Delivery, DeliveryStreamExt, HandlerError, ShardStats, SubscriptionStats,
+    Delivery, DeliveryStreamExt, HandlerError,
     simulation::model::{
         harness::{Harness, compute_for, horizon, millis, seconds},
         limit::{Limit, Limiter},
         quotas::Quotas,
     },
+    stats::{ShardStats, SubscriptionStats},
     util::mutex::lock,
 };
 

@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::world::{Fate, Program, Shape, Trouble, World};
 use crate::{
-    DeadLetter, Delivery, Health, KinesisError, Stall,
+    DeadLetter, Delivery, Health, KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, millis, name, range, reliable, seconds},
+    stats::Stall,
     util::mutex::lock,
 };
 

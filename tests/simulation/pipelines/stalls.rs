@@ -137,7 +137,7 @@ async fn the_stall_names_the_dead_letter_stream_and_ends_when_that_is_back() {
 
 /// Uploads folds of 3 s, of which those of shard `a` fail.
 async fn upload(items: Items) -> Result<(), KinesisError> {
-    let settle = |fold: crate::Folded<_>| match fold.position.shard().as_str() {
+    let settle = |fold: crate::adapters::Folded<_>| match fold.position.shard().as_str() {
         "a" => fold.acks.nack_because("the upload failed"),
         _ => fold.acks.ack(),
     };

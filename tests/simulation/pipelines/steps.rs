@@ -16,7 +16,8 @@ use object_store::{
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
-    Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisStream, Subscription,
+    Batch, BatchFailures, DatabaseSink, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Subscription,
+    adapters::Folded,
     simulation::{
         model::{
             harness::{Instance, name, range, seconds},

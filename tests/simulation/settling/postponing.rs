@@ -4,8 +4,9 @@ use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Batch, DeadLetter, Delivery, KinesisStream, SubscriptionStats,
+    Batch, DeadLetter, Delivery, KinesisStream,
     simulation::model::harness::{CapturedLogs, Harness, horizon, name, next, seconds, take, within},
+    stats::SubscriptionStats,
 };
 
 /// How often a record is postponed by a minute. That outlasts the five attempts.

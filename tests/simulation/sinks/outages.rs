@@ -7,8 +7,9 @@ use kinesis_stream_seeds::sampled;
 
 use super::database::{Database, Shape, cases, dead, during, produce};
 use crate::{
-    BatchFailures, Delivery, Health, HealthLimits, KinesisStream, Stall,
+    BatchFailures, Delivery, Health, HealthLimits, KinesisStream,
     simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, seconds, take},
+    stats::Stall,
 };
 
 fn limited(stream: KinesisStream) -> KinesisStream {

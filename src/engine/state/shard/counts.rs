@@ -1,5 +1,5 @@
-//! The counters of one shard, and the values of [`ShardStats`](crate::ShardStats) that derive from them. The logic is
-//! pure: callers pass the time in.
+//! The counters of one shard, and the values of [`ShardStats`](crate::stats::ShardStats) that derive from them. The
+//! logic is pure: callers pass the time in.
 
 use tokio::time::{Duration, Instant};
 

@@ -21,7 +21,7 @@ use crate::{
 };
 
 impl Shard {
-    /// Returns a snapshot of the shard for [`SubscriptionStats`](crate::SubscriptionStats).
+    /// Returns a snapshot of the shard for [`SubscriptionStats`](crate::stats::SubscriptionStats).
     pub(crate) fn stats(&self) -> ShardStats {
         let now = Instant::now();
         let (slack, service_time) = (self.context.response_slack(), self.context.service_clock.lower_bound(now));

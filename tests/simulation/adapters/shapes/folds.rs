@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use super::modes;
 use crate::{
-    AckSet, Commit, Delivery, DeliveryStreamExt, Folded, KinesisError, KinesisPosition, SinkClaim, Subscription,
+    AckSet, Commit, Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, SinkClaim, Subscription,
+    adapters::Folded,
     simulation::{
         model::{
             harness::{

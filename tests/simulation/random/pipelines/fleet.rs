@@ -14,8 +14,9 @@ use super::{
     world::World,
 };
 use crate::{
-    KinesisPosition, MemoryLeaseStore, SubscriptionStats,
+    KinesisPosition, MemoryLeaseStore,
     simulation::model::harness::{CapturedLogs, millis},
+    stats::SubscriptionStats,
     util::mutex::lock,
 };
 

@@ -13,7 +13,8 @@ use super::{
     world::{Failure, TOO_MANY, World},
 };
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, Folded, KinesisError, simulation::model::harness::millis,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, KinesisError, adapters::Folded,
+    simulation::model::harness::millis,
 };
 
 /// The stream of a fold, and its items.

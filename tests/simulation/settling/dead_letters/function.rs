@@ -7,9 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{make_suspects, stats};
 use crate::{
-    DeadLetter, ErrorClass, Health, KinesisError, KinesisStream, Stall, Subscription, TooOld,
+    DeadLetter, ErrorClass, Health, KinesisError, KinesisStream, Subscription, TooOld,
     error::chain::ErrorChain,
     simulation::model::harness::{Harness, error, horizon, item, millis, next, reliable, seconds, take, within},
+    stats::Stall,
     util::mutex::lock,
 };
 

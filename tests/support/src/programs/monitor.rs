@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use kinesis_stream::{StatsHandle, SubscriptionStats};
+use kinesis_stream::{StatsHandle, stats::SubscriptionStats};
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::status::Status;

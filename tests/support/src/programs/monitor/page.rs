@@ -2,7 +2,10 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use kinesis_stream::{Health, ShardState, ShardStats};
+use kinesis_stream::{
+    Health,
+    stats::{ShardState, ShardStats},
+};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::status::{Problem, Status, of_shard, short};

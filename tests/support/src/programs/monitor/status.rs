@@ -2,7 +2,10 @@
 
 use std::{fmt, time::Duration};
 
-use kinesis_stream::{Health, ShardStats, SubscriptionStats};
+use kinesis_stream::{
+    Health,
+    stats::{ShardStats, SubscriptionStats},
+};
 
 use crate::chain;
 
