@@ -269,7 +269,6 @@ impl DynamoDbLeaseStore {
         self.update_overrides(|access| access.test_credentials = true)
     }
 
-    /// Applies `update` to the endpoint, region and credential overrides of the store's client.
     fn update_overrides(mut self, update: impl FnOnce(&mut AwsOverrides)) -> Self {
         self.table.source = self.table.source.update_overrides(update);
         self

@@ -57,7 +57,6 @@ impl MemoryLeaseStore {
         Self::default()
     }
 
-    /// Returns a future that runs `operation` atomically, with the rows locked.
     fn with_rows<'a, T>(
         &'a self,
         operation: impl FnOnce(&mut LeaseMap) -> Result<T, StoreError> + Send + 'a,
@@ -65,8 +64,6 @@ impl MemoryLeaseStore {
         Box::pin(async move { operation(&mut lock(&self.rows)) })
     }
 
-    /// Sets or clears the hand-over request and increases the counter, if the row matches `seen`. Otherwise returns a
-    /// refusal with the current row.
     fn set_wanted_by<'a>(
         &'a self,
         key: &'a LeaseKey,
@@ -83,8 +80,6 @@ impl MemoryLeaseStore {
         })
     }
 
-    /// Applies `change` to the row and increases its counter, if the row still has the owner and epoch of `held`.
-    /// Otherwise returns a refusal with the current row.
     fn write_as_holder<'a>(
         &'a self,
         held: &'a Held,

@@ -17,7 +17,6 @@ use crate::{
 /// no lease, with the account in the place of the time.
 const PREFIX: &str = "quiet/1 origin/1 ";
 
-/// The account and the region of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StreamOrigin {
     account: Arc<str>,
@@ -32,7 +31,6 @@ impl StreamOrigin {
         Some(Self { account: arn.account.into(), region: region.unwrap_or(arn.region).into() })
     }
 
-    /// Returns the origin that the marks of `row` name, if any.
     pub(crate) fn of_row(row: &Lease) -> Option<Self> {
         let first = row.quiet.as_ref()?.as_str().split(SEPARATOR).next()?;
         let (account, region) = first.strip_prefix(PREFIX)?.split_once(' ')?;

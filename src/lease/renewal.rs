@@ -69,7 +69,6 @@ impl Renewal {
         Self { weight, ..self }
     }
 
-    /// Creates a renewal that stores only `checkpoint`.
     pub(super) fn from_checkpoint(checkpoint: &Checkpoint) -> Self {
         Self::default().with_checkpoint(Some(checkpoint.clone()))
     }
@@ -79,8 +78,7 @@ impl Renewal {
         self.checkpoint == Some(Checkpoint::ShardEnd)
     }
 
-    /// Stores the renewal's checkpoint, mark and weight in `row`, and keeps the row's value for any that is `None`. The
-    /// end of the shard also clears a hand-over request. The caller is responsible for increasing the counter.
+    /// The caller is responsible for increasing the counter.
     pub(super) fn apply_to(self, row: &mut Lease) {
         if self.ends_shard() {
             row.wanted_by = None;

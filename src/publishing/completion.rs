@@ -5,7 +5,6 @@ use tokio::sync::oneshot;
 use super::error::PublishError;
 use crate::{delivery::Acker, error::chain::ErrorChain, publishing::record::Published};
 
-/// The recipient of a record's result.
 #[derive(Debug, Default)]
 pub(super) enum Completion {
     /// The sink reports a failure. A success is not reported.

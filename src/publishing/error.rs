@@ -87,7 +87,6 @@ impl Error for PublishError {
     }
 }
 
-/// Keeps only the cause, and drops the record.
 impl From<PublishError> for KinesisError {
     fn from(error: PublishError) -> Self {
         error.0.cause

@@ -65,7 +65,6 @@ pub(super) struct SinkShared {
     is_written_off: AtomicBool,
 }
 
-/// The result of a successful [`SinkShared::submit`].
 pub(super) struct Submitted {
     /// Set if the record is waiting for capacity.
     pub(super) wait_id: Option<AdmissionWaitId>,
@@ -202,7 +201,6 @@ impl SinkShared {
         self.settled_watermark.wait_for(|settled| (*settled >= end_serial).then_some(())).await;
     }
 
-    /// Removes and returns the next failure that `handle` has to report, if any.
     pub(super) fn take_failure(&self, handle: HandleId) -> Option<PublishError> {
         self.state().failures.take(handle)
     }
@@ -317,7 +315,6 @@ struct WithdrawOnDrop<'a> {
 }
 
 impl Drop for WithdrawOnDrop<'_> {
-    /// Withdraws the record of a dropped `publish` future, if that record is still waiting for capacity.
     fn drop(&mut self) {
         let withdrawn = self.shared.state().withdraw(self.wait_id, Instant::now());
         if withdrawn.is_some() {

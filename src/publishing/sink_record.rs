@@ -9,7 +9,6 @@ use crate::{
     publishing::{admission::Reservation, completion::Completion, pending_record::PendingRecord, unreported::HandleId},
 };
 
-/// A pending record with the sink's context.
 pub(super) type SinkRecord = PendingRecord<SinkRecordContext>;
 pub(super) type BoxedSinkRecord = Box<SinkRecord>;
 

@@ -47,12 +47,10 @@ impl UnreportedFailures {
         self.queues.is_empty()
     }
 
-    /// Returns whether a copy of a failure was kept for `handle` when its claim was broken.
     pub(super) fn has_copy(&self, handle: HandleId) -> bool {
         self.broken_claim_copies.contains_key(&handle)
     }
 
-    /// Queues the failure of a record that the handle `owner` submitted.
     pub(super) fn push(&mut self, owner: HandleId, failure: PublishError, now: Instant) {
         self.queues.entry(owner).or_default().push_back((self.next_number, now, failure));
         self.next_number += 1;
@@ -60,8 +58,7 @@ impl UnreportedFailures {
     }
 
     /// Removes and returns the next publish failure for the sink clone `handle`. Its own failures come first, then the
-    /// copy from a broken claim, and then the oldest unclaimed failure of another handle. A handle claims its own
-    /// failures while it flushes, and keeps a copy if another handle breaks that claim as stale.
+    /// copy from a broken claim, and then the oldest unclaimed failure of another handle.
     pub(super) fn take(&mut self, handle: HandleId) -> Option<PublishError> {
         if !self.queues.contains_key(&handle)
             && let Some(copy) = self.broken_claim_copies.remove(&handle)
@@ -80,7 +77,6 @@ impl UnreportedFailures {
         Some(failure)
     }
 
-    /// Returns the queued failures of all handles.
     pub(super) fn iter(&self) -> impl Iterator<Item = &PublishError> {
         self.queues.values().flatten().map(|(.., failure)| failure)
     }
@@ -91,8 +87,7 @@ impl UnreportedFailures {
         mem::take(&mut self.queues).into_values().flatten().map(|(.., failure)| failure).collect()
     }
 
-    /// Reserves the failures of this handle's records for it, so that no other handle takes them. A handle of the sink
-    /// holds this claim while it waits in a flush.
+    /// Reserves the failures of this handle's records for it, so that no other handle takes them.
     pub(super) fn claim(&mut self, handle: HandleId, claim: ClaimKind) {
         self.claims.insert(handle, claim);
         if let Some(first) = self.first_failure_number(handle) {
@@ -122,9 +117,8 @@ impl UnreportedFailures {
     }
 
     /// Returns the other handles whose claims withhold failures from `handle`, each with the number of its first
-    /// failure. The result is empty if `handle` can take a queued failure. A handle claims the failures of its own
-    /// records while it flushes. The flush of `handle` waits for these failures to be taken, and otherwise breaks the
-    /// claim.
+    /// failure. The result is empty if `handle` can take a queued failure. The flush of `handle` waits for these
+    /// failures to be taken, and otherwise breaks the claim.
     ///
     /// Only claims that may be stale are included, unless `is_close` is set: the program may exit after a close, so a
     /// close includes all claims.

@@ -104,7 +104,6 @@ impl PostgresSink {
         Self::from_address(config.into(), positions)
     }
 
-    /// Creates a `PostgresSink` for the database at `address`, which stores its positions in the table `positions`.
     fn from_address(address: Address, positions: &str) -> Result<Self, KinesisError> {
         Ok(Self(
             DatabaseSink::new(PositionTable::new(address, positions)?)
@@ -112,7 +111,6 @@ impl PostgresSink {
         ))
     }
 
-    /// Replaces the sink's pool with a new pool whose login configuration is modified by `change`.
     fn with_login(mut self, change: impl FnOnce(LoginConfig) -> LoginConfig) -> Self {
         let table = &mut self.0.database_mut().table;
         table.pool = table.pool.with_login(change);

@@ -63,12 +63,10 @@ pub(crate) fn redact_endpoint(url: &str) -> String {
     url.split(['?', '#']).next().unwrap_or_default().to_owned()
 }
 
-/// Returns the fixed credentials used for [`AwsOverrides::test_credentials`].
 pub(crate) fn test_keys() -> Credentials {
     Credentials::new("test", "test", None, None, "test credentials")
 }
 
-/// Applies `overrides` to an existing configuration. Fails if the endpoint override is not a valid URL.
 pub(crate) fn with_overrides(config: SdkConfig, overrides: &AwsOverrides) -> Result<SdkConfig, KinesisError> {
     let has_region = config.region().is_some();
     let mut builder = config.into_builder();
@@ -115,7 +113,6 @@ pub(crate) fn failing_config(reason: &'static str) -> SdkConfig {
         .build()
 }
 
-/// Returns the SDK's default configuration loader with `overrides` applied.
 fn loader(overrides: &AwsOverrides) -> ConfigLoader {
     let mut loader = aws_config::defaults(BehaviorVersion::latest());
     if let Some(endpoint) = &overrides.endpoint {
@@ -178,7 +175,6 @@ const MIN_CALL_TIMEOUT: Duration = Duration::from_millis(1);
 /// The maximum attempt timeout that can be set. A longer timeout would detect a dead connection too late to be useful.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// Checks that `limit` is within the allowed range for an attempt timeout.
 pub(crate) fn check_call_timeout(limit: Duration) -> Result<(), KinesisError> {
     if (MIN_CALL_TIMEOUT..=MAX_CALL_TIMEOUT).contains(&limit) {
         return Ok(());
@@ -192,8 +188,6 @@ pub(crate) fn with_call_timeout(config: SdkConfig, limit: Duration) -> SdkConfig
     config.into_builder().timeout_config(timeouts).build()
 }
 
-/// Returns the configuration's timeouts, with `limit` as the attempt timeout unless the configuration already sets or
-/// disables that timeout.
 pub(crate) fn timeouts(config: &SdkConfig, limit: Duration) -> TimeoutConfig {
     let defaults = TimeoutConfig::builder().operation_attempt_timeout(limit);
     match config.timeout_config() {
@@ -219,7 +213,6 @@ pub(crate) fn service_endpoint(config: &SdkConfig, service: &str) -> Option<Stri
     config.service_config()?.load_config(key.ok()?)
 }
 
-/// Checks that `endpoint` is an absolute HTTP or HTTPS URL with a valid host and port.
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), KinesisError> {
     let absolute = endpoint.parse::<Uri>().is_ok_and(|uri| {
         matches!(uri.scheme_str(), Some("http" | "https")) && uri.authority().is_some_and(has_valid_host_and_port)

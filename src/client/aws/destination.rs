@@ -22,8 +22,6 @@ impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
         "OnDestination"
     }
 
-    /// Passes the redacted URL that the SDK resolved for this attempt to the callback, so that messages can name the
-    /// endpoint.
     fn read_before_transmit(
         &self,
         context: &BeforeTransmitInterceptorContextRef<'_>,

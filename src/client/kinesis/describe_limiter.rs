@@ -30,14 +30,12 @@ const THROTTLE_RETRY_TIMEOUT: Duration = Duration::from_mins(10);
 /// do not accumulate.
 const MAX_LOCK_HOLD: Duration = Duration::from_secs(5);
 
-/// How long `describe_cached` reuses a result.
 const CACHE_TTL: Duration = Duration::from_mins(1);
 
 /// The initial retry delay, before jitter. It doubles after each failed call, up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The result of a DescribeStreamSummary call, and when the call was sent.
 #[derive(Clone, Debug)]
 pub(crate) struct DescribeOutcome {
     pub(crate) sent_at: Instant,
@@ -70,8 +68,7 @@ pub(crate) struct DescribeLimiter {
 
 impl DescribeLimiter {
     /// Describes `stream`, queueing behind earlier callers. Throttled calls are retried with backoff, so the outcome is
-    /// a throttling error only after [`THROTTLE_RETRY_TIMEOUT`]. Subscriptions use this when they start, because the
-    /// whole account shares a low DescribeStreamSummary quota. A call that takes longer than `MAX_LOCK_HOLD` lets the
+    /// a throttling error only after [`THROTTLE_RETRY_TIMEOUT`]. A call that takes longer than `MAX_LOCK_HOLD` lets the
     /// next caller proceed.
     pub(crate) async fn describe_queued(&self, service: &dyn Service, stream: &str) -> DescribeOutcome {
         let (deadline, mut delays) = (Instant::now() + THROTTLE_RETRY_TIMEOUT, retry_delays());

@@ -14,21 +14,14 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Identifies a registered consumer in a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ConsumerRef<'a> {
-    /// Identifies the consumer by its stream's ARN and its own name.
-    Named {
-        stream_arn: &'a str,
-        name: &'a str,
-    },
+    Named { stream_arn: &'a str, name: &'a str },
     Arn(&'a str),
 }
 
-/// The state of a registered consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerStatus {
-    /// The consumer is being created and cannot be used yet.
     Creating,
     Active,
     Deleting,
@@ -58,7 +51,6 @@ pub(crate) struct FanOutEvent {
 /// smaller, so they never wait for capacity.
 pub(crate) const MAX_UNANNOUNCED_BYTES: usize = 16 << 10;
 
-/// An item of a [`FanOutStream`].
 #[derive(Debug)]
 pub(crate) enum FanOutItem {
     /// Announces the next event's size on the wire, in bytes. The event is not received until the stream is polled
@@ -71,10 +63,8 @@ pub(crate) enum FanOutItem {
 /// error.
 pub(crate) type FanOutStream = BoxStream<'static, Result<FanOutItem, ServiceFailure>>;
 
-/// The response to SubscribeToShard.
 pub(crate) struct SubscribeResponse {
     pub(crate) events: FanOutStream,
-    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 
@@ -86,13 +76,10 @@ impl fmt::Debug for SubscribeResponse {
 
 /// The enhanced fan-out calls. They follow the same rules as the calls of [`Service`](crate::client::kinesis::Service).
 pub(crate) trait FanOutService {
-    /// Calls DescribeStreamConsumer.
     fn describe_consumer<'a>(&'a self, consumer: ConsumerRef<'a>) -> ServiceFuture<'a, RegisteredConsumer>;
 
-    /// Calls RegisterStreamConsumer.
     fn register_consumer<'a>(&'a self, stream_arn: &'a str, name: &'a str) -> ServiceFuture<'a, RegisteredConsumer>;
 
-    /// Calls DeregisterStreamConsumer.
     fn deregister_consumer<'a>(&'a self, consumer_arn: &'a str) -> ServiceFuture<'a, ()>;
 
     /// Calls SubscribeToShard once, without retries. The events arrive over a dedicated connection.

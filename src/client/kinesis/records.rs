@@ -81,7 +81,6 @@ pub(crate) struct RawRecord {
 }
 
 impl PageRecords {
-    /// Copies records into one buffer.
     pub(crate) fn copy_from(records: &[RawRecord]) -> Result<Self, TooLarge> {
         let key = |record: &RawRecord| record.partition_key.as_ref().map_or(0, String::len);
         let bytes = records.iter().map(|record| record.data.len() + key(record) + record.sequence_number.len());
@@ -148,7 +147,6 @@ impl PageRecords {
         self.sequence_number(self.len().checked_sub(1)?)
     }
 
-    /// Borrows the data of the record at `index`, without creating a `Bytes` slice.
     #[inline]
     pub(crate) fn data(&self, index: usize) -> Option<&[u8]> {
         self.entries.get(index).map(|entry| &self.buffer[entry.data.range()])
@@ -174,7 +172,6 @@ impl PageRecords {
         self.entries.drain(..self.entries.len().min(1));
     }
 
-    /// Returns the record at `index`, as slices of the shared buffer.
     #[inline]
     pub(crate) fn get(&self, index: usize) -> Option<RecordView> {
         let entry = self.entries.get(index)?;
@@ -228,17 +225,14 @@ pub(super) struct RecordsBuilder {
 }
 
 impl RecordsBuilder {
-    /// Creates a builder whose spans can refer to the body `response`.
     pub(super) fn new(response: Bytes) -> Self {
         Self { response, copied: Vec::new(), entries: Vec::new() }
     }
 
-    /// Creates a builder without a response body, with capacity to copy `records` records totalling `bytes` bytes.
     pub(super) fn with_capacity(records: usize, bytes: usize) -> Self {
         Self { response: Bytes::new(), copied: Vec::with_capacity(bytes), entries: Vec::with_capacity(records) }
     }
 
-    /// Returns the span of the `len` bytes that end at `position`.
     #[inline]
     pub(super) fn span_ending_at(position: usize, len: usize) -> Result<Span, TooLarge> {
         let end = u32::try_from(position).map_err(|_| TooLarge)?;

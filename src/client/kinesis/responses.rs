@@ -11,7 +11,6 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// The future returned by a Kinesis call.
 pub(crate) type ServiceFuture<'a, T> = BoxFuture<'a, Result<T, ServiceFailure>>;
 
 /// A time according to the service's clock, in Unix milliseconds.
@@ -21,11 +20,9 @@ pub(crate) struct ServiceTime(pub(crate) i64);
 /// The state of a stream, from DescribeStreamSummary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamStatus {
-    /// The stream is being created and cannot be used yet.
     Creating,
     /// The stream is active or being updated.
     Usable,
-    /// The stream is being deleted.
     Deleting,
 }
 
@@ -38,7 +35,6 @@ pub(crate) struct StreamSummary {
     pub(crate) arn: Arc<str>,
     /// When the stream was created, in Unix milliseconds.
     pub(crate) created_at: Option<i64>,
-    /// How long the stream keeps records.
     pub(crate) retention: Option<Duration>,
     /// Whether the stream assigns records to shards regardless of their keys, as with the record distribution strategy
     /// AUTO.
@@ -47,7 +43,6 @@ pub(crate) struct StreamSummary {
     pub(crate) max_record_kib: Option<i32>,
     /// The KMS key with which the stream encrypts records, or `None` if it is not encrypted.
     pub(crate) kms_key: Option<Arc<str>>,
-    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 
@@ -73,7 +68,6 @@ impl ListedShard {
 #[derive(Clone, Debug)]
 pub(crate) struct ListedPage {
     pub(crate) shards: Vec<ListedShard>,
-    /// The time of the response according to the service's clock, if available.
     pub(crate) service_time: Option<ServiceTime>,
     /// The token for the next page, or `None` on the last page.
     pub(crate) next_token: Option<String>,
@@ -83,7 +77,6 @@ pub(crate) struct ListedPage {
 #[derive(Clone, Debug)]
 pub(crate) struct ShardIteratorResponse {
     pub(crate) iterator: String,
-    /// The time of the response, according to the service's clock.
     pub(crate) service_time: Option<ServiceTime>,
 }
 

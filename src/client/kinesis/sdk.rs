@@ -59,7 +59,6 @@ mod records;
 /// connection whose peer is gone can hang forever. A 10 MiB page takes 5 seconds at a shard's throughput limit.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a call waits for credentials that are being loaded.
 const CREDENTIALS_WAIT: Duration = Duration::from_secs(30);
 
 /// How long DescribeStreamSummary may wait for a response before a warning is logged. A subscription starts with this
@@ -69,7 +68,7 @@ const DESCRIBE_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of shards that `ListShards` returns per page.
 const LIST_LIMIT: i32 = 1_000;
 
-/// The `Service` implementation that uses the AWS SDK. All calls share the connections and the credentials.
+/// All calls share the connections and the credentials.
 #[derive(Debug)]
 pub(crate) struct SdkService {
     client: Client,
@@ -143,7 +142,6 @@ impl SdkService {
         }
     }
 
-    /// Returns the failure for a successful response that is missing a required value. `missing` names that value.
     fn incomplete_response(&self, action: Action, missing: &str) -> ServiceFailure {
         missing_field_failure(action, missing).with_target(&self.target)
     }
@@ -175,8 +173,6 @@ impl Service for SdkService {
         self.target.endpoint.as_deref()
     }
 
-    /// Calls DescribeStreamSummary. Logs a warning that names the endpoint if no response arrives within
-    /// `DESCRIBE_WARNING_DELAY`, and keeps waiting.
     fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         Box::pin(async move {
             self.wait_for_credentials(Action::DescribeStreamSummary).await?;
@@ -316,7 +312,6 @@ struct StreamParams {
 }
 
 impl StreamParams {
-    /// Passes `stream` as `StreamARN` if it is an ARN, and as `StreamName` otherwise.
     fn new(stream: &str) -> Self {
         let (name, arn) =
             if is_arn(stream) { (None, Some(stream.to_owned())) } else { (Some(stream.to_owned()), None) };
@@ -354,8 +349,6 @@ fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys: hash_range }
 }
 
-/// Sets the iterator type of a GetShardIterator call, and its timestamp or sequence number, so that reading starts at
-/// `origin`.
 fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {
     match origin {
         Origin::Horizon => call.shard_iterator_type(ShardIteratorType::TrimHorizon),

@@ -16,7 +16,6 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Selects the page of a shard listing to request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ListingCursor<'a> {
     /// The first page of the given stream.
@@ -25,7 +24,6 @@ pub(crate) enum ListingCursor<'a> {
     Token(&'a str),
 }
 
-/// The shard count and record size limit of a stream to be created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamSize {
     pub(crate) shards: u32,
@@ -43,7 +41,6 @@ pub(crate) enum StreamUpdate {
 }
 
 impl StreamUpdate {
-    /// Returns the call that makes this change.
     pub(crate) fn action(&self) -> Action {
         match self {
             Self::Encrypt(_) => Action::StartStreamEncryption,
@@ -73,7 +70,6 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns the service's region, if it has a region.
     fn region(&self) -> Option<&str> {
         None
     }
@@ -83,19 +79,15 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Calls DescribeStreamSummary.
     fn describe<'a>(&'a self, stream: &'a str) -> ServiceFuture<'a, StreamSummary>;
 
-    /// Calls CreateStream.
     fn create<'a>(&'a self, stream: &'a str, size: StreamSize) -> ServiceFuture<'a, ()>;
 
     /// Calls StartStreamEncryption or IncreaseStreamRetentionPeriod. The change takes effect after the call returns.
     fn update<'a>(&'a self, stream: &'a str, update: &'a StreamUpdate) -> ServiceFuture<'a, ()>;
 
-    /// Calls ListShards for one page.
     fn list<'a>(&'a self, from: ListingCursor<'a>) -> ServiceFuture<'a, ListedPage>;
 
-    /// Calls GetShardIterator.
     fn get_shard_iterator<'a>(
         &'a self,
         stream: &'a str,
@@ -107,7 +99,6 @@ pub(crate) trait Service: FanOutService + fmt::Debug + Send + Sync + 'static {
     /// `stream`.
     fn read<'a>(&'a self, stream: &'a str, iterator: &'a str, limit: u32) -> ServiceFuture<'a, FetchedPage>;
 
-    /// Calls PutRecord.
     fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt>;
 
     /// Calls PutRecord with `SequenceNumberForOrdering`. The default implementation ignores that parameter, which suits

@@ -21,7 +21,6 @@ const UNSUPPORTED_OPTIONS: &str = "client_encoding fallback_application_name gss
                            service ssl_max_protocol_version ssl_min_protocol_version sslcert sslcertmode \
                            sslcompression sslcrl sslcrldir sslkey sslpassword sslsni";
 
-/// A database's connection parameters and TLS options.
 pub(crate) struct Address {
     pub(super) config: Config,
     pub(super) ssl: SslOptions,
@@ -103,8 +102,7 @@ fn check_option_names(pairs: &[ConnectionOption], is_url: bool) -> Result<(), Ki
     Ok(())
 }
 
-/// Parses the values of `sslmode` and `sslrootcert`. As in libpq, `sslrootcert=system` implies and requires
-/// `verify-full`.
+/// As in libpq, `sslrootcert=system` implies and requires `verify-full`.
 fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptions, KinesisError> {
     let roots = match roots {
         None => RootCertSource::Default,
@@ -133,7 +131,6 @@ fn parse_ssl_options(mode: Option<&str>, roots: Option<&str>) -> Result<SslOptio
     Ok(SslOptions { mode, roots })
 }
 
-/// Returns the message of the error's source, or an empty string if it has no source.
 fn source_message(error: &Error) -> String {
     error.source().map(ToString::to_string).unwrap_or_default()
 }
@@ -148,7 +145,7 @@ fn config_error(error: &Error) -> KinesisError {
     malformed_error(if cause.starts_with("invalid value for option") { &cause } else { MALFORMED })
 }
 
-/// Builds the error for a malformed connection string, with the expected formats. `cause` must not quote the string.
+/// `cause` must not quote the string.
 fn malformed_error(cause: &str) -> KinesisError {
     invalid_connection_error(format_args!(
         "{cause}; expected postgres://user:password@host:port/database, percent-encoded, or key=value pairs"

@@ -18,10 +18,8 @@ use tokio::{
 
 use crate::util::pool_wait::track_pool_wait;
 
-/// How long a permit stays suspended.
 const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 
-/// A permit to use one connection.
 pub(super) type ConnectionPermit = OwnedSemaphorePermit;
 
 /// A semaphore for a pool's connections, whose permits can be suspended temporarily.
@@ -29,13 +27,11 @@ pub(super) type ConnectionPermit = OwnedSemaphorePermit;
 pub(super) struct ConnectionLimiter {
     max_permits: usize,
     semaphore: Arc<Semaphore>,
-    /// The number of permits that are not suspended.
     active_permits: Arc<AtomicUsize>,
     has_warned: AtomicBool,
 }
 
 impl ConnectionLimiter {
-    /// Creates a limiter for a pool of up to `max_permits` connections, with no permit suspended.
     pub(super) fn new(max_permits: usize) -> Self {
         Self {
             max_permits,

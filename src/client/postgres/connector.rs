@@ -73,7 +73,6 @@ where
     T::TlsConnect: Send + Sync,
     <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
 {
-    /// Opens a PostgreSQL connection with this TLS connector, and spawns the task that drives its socket.
     fn connect(&self, config: Config) -> BoxFuture<'static, Result<OpenClient, Error>> {
         let tls = self.clone();
         Box::pin(async move {
@@ -105,7 +104,6 @@ pub(crate) struct LoginConfig {
 }
 
 impl LoginConfig {
-    /// Creates a login configuration, and validates the lists of hosts and ports.
     pub(crate) fn new(Address { config, ssl, .. }: Address) -> Result<Self, KinesisError> {
         let hosts = split_by_host(&config).map_err(address::invalid_connection_error)?;
         Ok(Self { hosts: hosts.into(), preferred_host: Arc::default(), ssl, transport: None, password: None })
@@ -115,7 +113,6 @@ impl LoginConfig {
         Self { transport: Some(Arc::new(connector)), ..self }
     }
 
-    /// Sets a function that provides the password for each new connection.
     pub(crate) fn with_password<Fut, P, E>(self, password: impl Fn() -> Fut + Send + Sync + 'static) -> Self
     where
         Fut: Future<Output = Result<P, E>> + Send + 'static,
@@ -163,7 +160,6 @@ impl LoginConfig {
         Err(failure::most_informative(failures))
     }
 
-    /// Calls the user's password function with a timeout. Returns `None` if no function is set.
     async fn fetch_password(&self) -> Result<Option<Vec<u8>>, PostgresFailure> {
         let Some(password) = &self.password else { return Ok(None) };
         let timed_out = |_| Err(format!("no answer within {LOGIN_TIMEOUT:?}").into());
@@ -228,7 +224,6 @@ async fn built_in_transport(options: SslOptions) -> Result<Arc<dyn Transport>, P
     ))
 }
 
-/// Returns a plain-text transport, because the `postgres-tls` feature is disabled.
 #[cfg(not(feature = "postgres-tls"))]
 fn built_in_transport(_: SslOptions) -> std::future::Ready<Result<Arc<dyn Transport>, PostgresFailure>> {
     std::future::ready(Ok(Arc::new(NoTls)))
@@ -293,7 +288,6 @@ fn without_hosts(config: &Config) -> Config {
 
 type ConnectTask = AbortOnDropHandle<Result<OpenClient, PostgresFailure>>;
 
-/// Opens the connections of a pool.
 pub(super) struct Connector {
     pub(super) login: LoginConfig,
     /// Connection attempts whose callers were dropped, for later callers to continue. There is at most one per permit.

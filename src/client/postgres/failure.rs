@@ -53,7 +53,6 @@ pub(crate) struct TableKind {
 /// The kind of a failure, and a message with its cause and remedy.
 type Diagnosis = (StoreErrorKind, &'static str);
 
-/// A failure to connect to PostgreSQL, or to run a statement.
 #[derive(Debug)]
 pub(crate) enum PostgresFailure {
     /// The user's password function failed or timed out.
@@ -74,7 +73,6 @@ pub(crate) enum PostgresFailure {
 }
 
 impl PostgresFailure {
-    /// Returns whether the server refused a statement with any of these SQLSTATE codes.
     pub(crate) fn has_sql_state(&self, codes: &[SqlState]) -> bool {
         matches!(self, Self::Statement(error) if error.code().is_some_and(|code| codes.contains(code)))
     }

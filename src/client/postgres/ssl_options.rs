@@ -37,7 +37,6 @@ pub(super) struct SslOptions {
 }
 
 impl SslOptions {
-    /// Creates the options for the SSL mode of a `tokio-postgres` configuration, with the default root certificates.
     pub(super) fn from_driver_mode(mode: Wire) -> Self {
         let mode = match mode {
             Wire::Disable => SslMode::Disable,

@@ -39,7 +39,6 @@ use super::{
     ssl_options::{RootCertSource, SslMode, SslOptions},
 };
 
-/// How much of a certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VerificationLevel {
     Nothing,
@@ -48,8 +47,7 @@ enum VerificationLevel {
     AuthorityAndName,
 }
 
-/// Returns how much of the server's certificate to verify: nothing, that a trusted authority signed it, or also the
-/// host name. Returns `None` if the mode requires root certificates and there are none, which fails the connection.
+/// Returns `None` if the mode requires root certificates and there are none, which fails the connection.
 fn verification_level(mode: SslMode, has_roots: bool) -> Option<VerificationLevel> {
     match mode {
         SslMode::VerifyCa => has_roots.then_some(VerificationLevel::Authority),
@@ -101,7 +99,6 @@ fn read_roots(options: &SslOptions) -> Result<Vec<CertificateDer<'static>>, Stri
     }
 }
 
-/// Returns the path of the file `name` in the user's PostgreSQL directory, or `None` if it does not exist.
 fn default_file(name: &str) -> Option<PathBuf> {
     let folder = if cfg!(windows) {
         PathBuf::from(env::var_os("APPDATA")?).join("postgresql")
@@ -135,8 +132,6 @@ struct Verifier {
 }
 
 impl ServerCertVerifier for Verifier {
-    /// Verifies the server's certificate up to the configured level: revocation, authority and host name.
-    ///
     /// Unlike rustls, this accepts an unexpired certificate that is itself a root, and a host name that appears only as
     /// the common name.
     fn verify_server_cert(
@@ -200,12 +195,10 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Parses a DER certificate, and returns its to-be-signed part, which has the names, the validity and the key.
 fn parse_tbs_certificate(certificate: &CertificateDer<'_>) -> Result<TbsCertificate, Error> {
     Ok(Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?.tbs_certificate().clone())
 }
 
-/// Returns whether `now` is within the certificate's validity period.
 fn is_valid_at(certificate: &TbsCertificate, now: UnixTime) -> bool {
     let validity = certificate.validity();
     let [from, until] = [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());

@@ -27,8 +27,6 @@ impl LostAnswer {
         Self { store, writes: AtomicUsize::new(0), lost_write_number: lost }
     }
 
-    /// Runs `write` on the inner store and counts it. If it is the write whose response is to be lost, returns an error
-    /// instead of the response.
     fn forward_write<'a, T: Send + 'a>(&'a self, write: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
         Box::pin(async move {
             let response = write.await?;
@@ -97,7 +95,6 @@ pub(super) async fn a_write_can_be_retried_after_its_response_was_lost(store: &A
     }
 }
 
-/// Runs `call`, and retries it once if it fails. Panics if the retry fails too.
 async fn retry_once<'a, T>(call: impl Fn() -> StoreFuture<'a, T> + Send) -> T
 where
     T: Send + 'a,

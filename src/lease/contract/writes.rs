@@ -9,7 +9,6 @@ use crate::{
 
 const APPLIED: Write = Write::Applied(());
 
-/// Runs the contract tests for the writes of a lease's holder: renewals, checkpoints and releases.
 pub(super) async fn run(store: &dyn LeaseStore) {
     every_applied_write_moves_the_counter_by_one(store).await;
     a_renewal_stores_its_mark(store).await;
@@ -49,7 +48,6 @@ async fn every_applied_write_moves_the_counter_by_one(store: &dyn LeaseStore) {
     assert_eq!(row.lease().await, expected, "a release changes nothing else");
 }
 
-/// Checks that a renewal with a `QuietMark` stores the mark, and that later renewals and a release keep it.
 pub(super) async fn a_renewal_stores_its_mark(store: &dyn LeaseStore) {
     let row = TestRow::new(store, "a quiet mark");
     let held = row.acquire(OWNER_ONE).await;

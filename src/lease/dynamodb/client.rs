@@ -44,7 +44,6 @@ const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(2);
 /// than most services.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The source of the store's DynamoDB client.
 #[derive(Clone)]
 pub(super) enum ClientSource {
     /// A client that the user supplied. `client` is a copy of `given` with `overrides` applied.
@@ -53,7 +52,6 @@ pub(super) enum ClientSource {
         overrides: AwsOverrides,
         client: Result<Client, StoreError>,
     },
-    /// A client built from the user's configuration, with `overrides` applied.
     Configured {
         config: Box<SdkConfig>,
         overrides: AwsOverrides,
@@ -88,7 +86,6 @@ impl ClientSource {
         Self::Configured { config: Box::new(config), overrides: AwsOverrides::default(), connected }
     }
 
-    /// Wraps a client that the user supplied.
     pub(super) fn from_client(client: Client) -> Self {
         Self::Given { given: client.clone(), overrides: AwsOverrides::default(), client: Ok(client) }
     }
@@ -167,8 +164,6 @@ impl ClientSource {
 }
 
 impl ConfiguredClient {
-    /// Builds the lease store's DynamoDB client from `config`. The client's credentials are loaded in a background
-    /// task.
     fn new(config: SdkConfig) -> Self {
         let endpoint = config::endpoint(&config, config::DYNAMODB);
         let config = proxy::bypass_for_loopback(config, endpoint.as_deref());
@@ -182,8 +177,6 @@ impl ConfiguredClient {
         Self { client: with_own_rate_limiter(Client::from_conf(config.build())), credentials, endpoint }
     }
 
-    /// Returns the client once credentials are available. Fails if they cannot be loaded within
-    /// [`CREDENTIALS_TIMEOUT`].
     async fn ready(&self) -> Result<Client, StoreError> {
         if let Some(credentials) = &self.credentials {
             let credentials_error = |error: LoadError| {
@@ -197,7 +190,6 @@ impl ConfiguredClient {
 }
 
 impl StandardChain {
-    /// Returns the client if it has been loaded successfully, without waiting.
     fn loaded(&self) -> Option<ConfiguredClient> {
         lock(&self.loading).as_ref()?.peek()?.as_ref().ok().cloned()
     }
@@ -228,7 +220,6 @@ pub(super) fn with_own_rate_limiter(client: Client) -> Client {
     if is_adaptive && config.retry_partition().is_none() { Client::from_conf(own.build()) } else { client }
 }
 
-/// Returns a copy of `client` with `overrides` applied.
 fn client_with_overrides(client: &Client, overrides: &AwsOverrides) -> Result<Client, KinesisError> {
     let mut config = client.config().to_builder();
     if let Some(endpoint) = &overrides.endpoint {
@@ -251,8 +242,6 @@ fn unusable_config_error(error: KinesisError) -> StoreError {
     failed.caused_by(error)
 }
 
-/// Loads the configuration from the standard provider chain with `overrides`, and builds a client that
-/// uses [`INITIAL_BACKOFF`].
 async fn load_client(overrides: AwsOverrides) -> Result<ConfiguredClient, StoreError> {
     let loaded = config::load(&overrides, config::DYNAMODB).await.map_err(unusable_config_error)?;
     let retries = loaded.retry_config().cloned().unwrap_or_else(RetryConfig::standard);

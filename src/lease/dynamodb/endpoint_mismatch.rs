@@ -35,7 +35,6 @@ impl EndpointCheck {
         Self { is_explicit, refusal: Arc::default() }
     }
 
-    /// Returns the reason if this check has stopped the scan, and otherwise `error`.
     pub(super) fn explain(&self, error: StoreError) -> StoreError {
         self.refusal.get().cloned().unwrap_or(error)
     }
@@ -67,7 +66,6 @@ impl Intercept for EndpointCheck {
     }
 }
 
-/// Returns whether the URL `endpoint` has a host in an AWS domain, as opposed to an emulator or another server.
 fn is_on_aws(endpoint: &str) -> bool {
     let uri = endpoint.parse::<Uri>().unwrap_or_default();
     let host = uri.host().unwrap_or_default().to_ascii_lowercase();

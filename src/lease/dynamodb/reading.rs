@@ -121,7 +121,6 @@ impl DynamoDbLeaseStore {
         Ok((page.items.unwrap_or_default(), page.last_evaluated_key.filter(|key| !key.is_empty())))
     }
 
-    /// Reads the row for `key` with a strongly consistent read. Returns `None` if there is no row.
     pub(super) async fn get_lease(&self, key: &LeaseKey) -> Result<Option<Lease>, StoreError> {
         let hash_key = self.keys.encode(key)?;
         let send = |client: Client| {

@@ -10,7 +10,6 @@ use crate::{
     lease::LeaseKey,
 };
 
-/// Converts a redb error into a `StoreError` with advice for its cause.
 pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
     let message = match &error {
         Error::DatabaseAlreadyOpen | Error::LockProtocolMismatch => {
@@ -41,7 +40,6 @@ pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
     StoreError::new(format!("the lease file {}: {message}", path.display())).caused_by(error)
 }
 
-/// Builds the error for a panic in redb.
 pub(super) fn panic_error(path: &Path, panic_message: &str) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: the database panicked, so it may be damaged ({panic_message})",
@@ -49,7 +47,6 @@ pub(super) fn panic_error(path: &Path, panic_message: &str) -> StoreError {
     ))
 }
 
-/// Builds the error for a file that a newer version of this library wrote.
 pub(super) fn newer_format_error(path: &Path, version: u64, supported: u64) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: its format is {version}, and this program knows {supported}: use the newer version of \
@@ -58,7 +55,6 @@ pub(super) fn newer_format_error(path: &Path, version: u64, supported: u64) -> S
     ))
 }
 
-/// Builds the error for a redb database that another program wrote.
 pub(super) fn foreign_database_error(path: &Path) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: that is the database of another program: name another file",
@@ -66,18 +62,15 @@ pub(super) fn foreign_database_error(path: &Path) -> StoreError {
     ))
 }
 
-/// Returns the text that identifies a row in error messages.
 pub(super) fn row_label(path: &Path, key: &LeaseKey) -> String {
     format!("the lease file {}: the row {key}", path.display())
 }
 
-/// Builds the error for a malformed row.
 pub(super) fn unreadable_row_error(path: &Path, key: &LeaseKey, reason: RowDecodeError) -> StoreError {
     let message = format!("{} cannot be read: {reason}", row_label(path, key));
     StoreError::new(message).with_kind(StoreErrorKind::UnreadableRow)
 }
 
-/// Builds the error for a call that failed because the worker thread has exited.
 pub(super) fn worker_ended_error(path: &Path) -> StoreError {
     StoreError::new(format!(
         "the lease file {}: the thread that writes it ended, which is a bug in this library: open the file again",
@@ -85,7 +78,6 @@ pub(super) fn worker_ended_error(path: &Path) -> StoreError {
     ))
 }
 
-/// Builds the error for a worker thread that could not be spawned.
 pub(super) fn spawn_error(path: &Path, error: std::io::Error) -> StoreError {
     StoreError::new(format!("the lease file {}: the writer thread could not be started", path.display()))
         .caused_by(error)

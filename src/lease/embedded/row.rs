@@ -37,7 +37,6 @@ const TTL_MILLIS: u8 = 11;
 const SUB_SEQUENCE: u8 = 12;
 const QUIET_MARK: u8 = 13;
 
-/// The reason why a row cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RowDecodeError {
     #[error(
@@ -85,22 +84,19 @@ pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     row
 }
 
-/// Appends `text` to the encoded lease `row` as the field `tag`. `None` is stored by omitting the field.
 fn put_text(row: &mut Vec<u8>, tag: u8, text: Option<&str>) {
     if let Some(text) = text {
         put_field(row, tag, text.as_bytes());
     }
 }
 
-/// Appends a field to `row`: its tag, its length and its bytes. A `u32` length (4 GiB) is sufficient, because redb
-/// limits values to 3 GiB.
+/// A `u32` length (4 GiB) is sufficient, because redb limits values to 3 GiB.
 fn put_field(row: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     row.put_u8(tag);
     row.put_u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     row.put_slice(bytes);
 }
 
-/// Decodes `row`, the bytes that the lease file stores for `key`, into a `Lease`.
 pub(super) fn decode(key: &LeaseKey, mut row: &[u8]) -> Result<Lease, RowDecodeError> {
     match row.try_get_u8() {
         Ok(VERSION) => {}
@@ -125,7 +121,6 @@ fn next_field<'a>(row: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     Some((tag, bytes))
 }
 
-/// Decodes the `bytes` of the field `tag` into `lease`.
 fn set_field(lease: &mut Lease, tag: u8, bytes: &[u8]) -> Result<(), RowDecodeError> {
     let text = || str::from_utf8(bytes).map_err(|_| RowDecodeError::Damaged);
     let number = || bytes.try_into().map_err(|_| RowDecodeError::Damaged);

@@ -23,13 +23,10 @@ pub(super) const COLUMNS: &str = "stream, shard, format, owner, epoch, counter, 
 /// The maximum `bigint`. A row whose epoch or counter has reached this value is unreadable.
 pub(super) const MAX_BIGINT: u64 = i64::MAX.unsigned_abs();
 
-/// Converts `number` to a `bigint`. Returns `i64::MAX` if it does not fit.
 pub(super) fn bigint(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// Decodes `row` into the `Lease` for `key`. Fails with an error that names the row and the column if a value is
-/// malformed, or if the epoch or counter has reached [`MAX_BIGINT`].
 pub(super) fn decode_lease(table: &TableName, key: &LeaseKey, row: &Row) -> Result<Lease, StoreError> {
     let lease = decode_columns(key, row).map_err(|reason| {
         StoreError::new(format!("{} cannot be read: {reason}", table.row_label(key)))
@@ -95,7 +92,6 @@ pub(super) fn checkpoint_text(checkpoint: &Checkpoint) -> Result<String, StoreEr
     }
 }
 
-/// Parses the text that [`checkpoint_text`] produces. Returns `None` if it is malformed.
 fn parse_checkpoint(text: &str) -> Option<Checkpoint> {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     match text.split(' ').collect::<Vec<_>>()[..] {

@@ -37,7 +37,6 @@ struct MissingRecord {
     parts: BTreeSet<PartRank>,
 }
 
-/// The kind of failure that blocks a record: an earlier record of its key, or another part of the same delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureAhead {
     /// An earlier record of the same key has failed, and has not been resubmitted yet.
@@ -47,8 +46,7 @@ pub(super) enum FailureAhead {
 }
 
 impl<T> FailedKey<T> {
-    /// Removes and yields, in order, the waiting records that have no missing record before them. A missing record is a
-    /// record of this key that failed to publish, and whose redelivery has not been resubmitted yet.
+    /// Removes and yields, in order, the waiting records that have no missing record before them.
     fn take_unblocked(&mut self) -> impl Iterator<Item = (WaitOrder, T)> {
         let first_missing = self.missing.keys().next().copied();
         std::iter::from_fn(move || {
@@ -80,9 +78,6 @@ impl<T> FailedKeys<T> {
         key.missing.insert(position.record_id, MissingRecord { last_failed: position, parts });
     }
 
-    /// Returns the publish failure that blocks the record of `key` at `position`, if any: another part of the same
-    /// delivery has failed (`FailureAhead::PartOfSameDelivery`), or an earlier record of the key has failed and awaits
-    /// its redelivery (`FailureAhead::EarlierRecord`).
     pub(super) fn failure_ahead(&self, key: u64, position: &SourceOffset) -> Option<FailureAhead> {
         // A probe precedes the failed records of its key, whatever its id.
         let missing = &self.0.get(&key).filter(|_| !position.record_id.is_probe())?.missing;

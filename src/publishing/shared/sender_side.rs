@@ -79,13 +79,10 @@ impl SinkShared {
         self.state().relays.on_successors_found(taken);
     }
 
-    /// Passes the result of a shard listing to the accumulator.
     pub(in crate::publishing) fn on_listing(&self, response: ListResponse) {
         self.state().accumulator.on_listing(response, Instant::now());
     }
 
-    /// Passes a PutRecords response to the accumulator, and records its throttles.
-    ///
     /// The next [`step`](Self::step) delivers the results, after it has built the next requests. Otherwise the
     /// submitters that wait for capacity would wake up only to block on the lock.
     pub(in crate::publishing) fn on_response(&self, request_id: u64, response: PutResponse) {

@@ -31,7 +31,6 @@ const MAX_TOTAL_REQUESTS: usize = 512;
 /// `MAX_REQUESTS_PER_COMMIT`. There is a minimum because most of a commit's time goes into small sequential requests.
 const MIN_REQUESTS_PER_COMMIT: usize = 4;
 
-/// Encodes the sealed folds of one `Archive::write` call, commits them to the shard logs, and settles their records.
 pub(super) struct ArchiveCommitter<'a, T, C> {
     logs: &'a ArchiveLogs,
     files: &'a Files<T, C>,
@@ -46,8 +45,6 @@ pub(super) struct ArchiveCommitter<'a, T, C> {
 }
 
 impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
-    /// Creates the committer for one `Archive::write` call, with one encoding permit per core and one limit on the
-    /// object store requests of all its commits.
     pub(super) fn new(logs: &'a ArchiveLogs, files: &'a Files<T, C>) -> Self {
         let encode_permits = Semaphore::new(thread::available_parallelism().map_or(1, NonZero::get));
         let (warned_file_limit, warned_memory_limit, warned_shadowed_field) = Default::default();
@@ -155,8 +152,7 @@ impl<'a, T, C: Encoder<T>> ArchiveCommitter<'a, T, C> {
         refusal
     }
 
-    /// Logs a warning if `max_total_bytes` or `max_files` forced an early commit, which makes the files small. Each
-    /// warning is logged only once.
+    /// Logs a warning if `max_total_bytes` or `max_files` forced an early commit, which makes the files small.
     fn warn_if_limit_reached(&self, shard: &ShardHandle, open: &OpenFiles<C>) {
         let files = open.len();
         if open.hit_memory_limit && !self.warned_memory_limit.swap(true, Relaxed) {

@@ -29,8 +29,6 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Creates an entry for a shard's archive log, with a new random id and no files. A commit adds its files
-    /// afterwards.
     pub(super) fn new(stream: &str, epoch: u64, progress: SinkProgress, naming: FolderNaming) -> Self {
         let id = Uuid::new_v4().simple().to_string();
         let hive_names = naming == FolderNaming::Hive;

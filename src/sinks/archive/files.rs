@@ -136,7 +136,6 @@ impl<T, C: Encoder<T>> Files<T, C> {
         Self { time_folders: TimeFolders::None, has_default_time_folders: false, ..self }
     }
 
-    /// Returns the effective `max_total_bytes`: the configured value, or the default derived from `max_bytes`.
     pub(super) fn memory_limit(&self) -> usize {
         self.max_total_bytes.unwrap_or_else(|| self.max_bytes.saturating_mul(2).max(192 << 20))
     }

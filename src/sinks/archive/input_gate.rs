@@ -70,8 +70,6 @@ impl<T> SinkInputGate<T> {
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
-    /// Buffers a delivery that the archive cannot accept yet, and stops further deliveries from its shard for as long
-    /// as the delivery stays buffered.
     fn enqueue(&mut self, delivery: Delivery<T>) {
         let shard = delivery.handle().clone();
         let buffered = BufferedDelivery::new(delivery);
@@ -80,8 +78,6 @@ impl<T> SinkInputGate<T> {
         self.waiting.entry(shard.key().shard).or_default().push_back((buffered, hold));
     }
 
-    /// Removes the oldest buffered delivery of the first shard that is not stopped, and releases its hold on the shard.
-    /// `is_stopped` is true for a shard from which the archive accepts no items yet.
     fn dequeue(&mut self, is_stopped: impl Fn(usize) -> bool) -> Option<Delivery<T>> {
         let (&shard, queue) = self.waiting.iter_mut().find(|(shard, _)| !is_stopped(**shard))?;
         let first = queue.pop_front();

@@ -49,7 +49,6 @@ const COMMITTED_MESSAGE: &str = "its function has committed the transaction, so 
                          position; remove COMMIT from it, and each statement that commits, such as CREATE TABLE in \
                          MySQL";
 
-/// The marker that one transaction has stored in its row.
 pub(super) struct TransactionMarker<'a, D> {
     table: &'a SinkStateTable<D>,
     key: &'a SinkKey,
@@ -57,7 +56,6 @@ pub(super) struct TransactionMarker<'a, D> {
     state: RowState,
 }
 
-/// The result of [`TransactionMarker::store`].
 pub(super) enum MarkerOutcome<'a, D: SinkDatabase> {
     /// The transaction has stored this marker, and is still open.
     Marked(D::Transaction, Box<TransactionMarker<'a, D>>),
@@ -69,9 +67,8 @@ pub(super) enum MarkerOutcome<'a, D: SinkDatabase> {
 }
 
 impl<'a, D: SinkDatabase> TransactionMarker<'a, D> {
-    /// Stores a marker in `transaction`, unless markers are disabled. A marker is a unique id in the shard's state row,
-    /// which later shows whether the user's function has committed or rolled back the transaction. `state` is the row
-    /// state that the transaction has locked, and `lock_started_at` is when `begin_and_lock` was called.
+    /// Stores a marker in `transaction`, unless markers are disabled. `state` is the row state that the transaction has
+    /// locked, and `lock_started_at` is when `begin_and_lock` was called.
     ///
     /// Until it is known whether the database supports markers, this also reads the marker back to find out. Fails with
     /// `NotAtomic` if `state` still has a marker from this sink, which means that the user's function committed an

@@ -19,7 +19,6 @@ const RETRY_THRESHOLD: u32 = 3;
 /// 15 s.
 const MAX_FOREIGN_KEY_ATTEMPTS: u32 = 5;
 
-/// Why a transaction failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultKind {
     /// The database is unavailable. The transaction may have taken effect.
@@ -59,7 +58,6 @@ pub(crate) enum FaultKind {
     Stale,
 }
 
-/// An error together with its classification.
 #[derive(Debug)]
 pub(crate) struct DatabaseFailure {
     pub(crate) fault: FaultKind,
@@ -110,7 +108,6 @@ impl FaultKind {
     }
 }
 
-/// The action to take for a batch whose transaction failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecoveryAction {
     /// Retry immediately. This does not count as an attempt.
@@ -139,10 +136,8 @@ pub(super) enum SuccessEvidence {
     LaterRecord,
 }
 
-/// The inputs to [`choose_recovery`] other than the fault.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecoveryContext {
-    /// Whether the batch consists of a single record.
     pub(super) is_single_record: bool,
     pub(super) history: BatchFailureHistory,
     /// Whether any transaction of the sink has succeeded.
@@ -150,15 +145,6 @@ pub(super) struct RecoveryContext {
     pub(super) has_max_attempts: bool,
 }
 
-/// Chooses how to recover from a failed transaction, based on the fault and the batch's failure history.
-///
-/// A batch of several records is halved if a record or the batch size may be the cause. A single record is rejected if
-/// the fault or other successful writes show that the record is the cause. `FaultKind::Stale` (the stored claim or
-/// position is not what this instance wrote) rewinds the shard. `NotAtomic` (the user's function ended the transaction)
-/// aborts the sink, and so does a setup error before any successful write. Other failures are retried, and
-/// `RecoveryAction::RetryAndAlert` also reports them as needing an operator.
-///
-/// `RecoveryAction::HalveOrCountAttempt` for a single record counts as one of its attempts.
 pub(super) fn choose_recovery(fault: FaultKind, context: RecoveryContext) -> RecoveryAction {
     let RecoveryContext {
         is_single_record,
@@ -214,7 +200,6 @@ pub(super) struct TransactionAttempt {
     pub(super) last_success: u64,
 }
 
-/// A summary of a shard's earlier failures, used to classify a new failure.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BatchFailureHistory {
     /// The number of consecutive times that the batch has failed with this fault, including this failure.
@@ -249,9 +234,6 @@ pub(super) struct ShardFailureTracker {
 }
 
 impl ShardFailureTracker {
-    /// Records a failed transaction, and returns the failure history of its batch, from which `choose_recovery` decides
-    /// whether a record or the database is at fault.
-    ///
     /// `is_after_lock` is whether `begin` and `lock` succeeded. `started_count` is the number of transactions that the
     /// sink has started so far.
     pub(super) fn record_failure(

@@ -45,7 +45,6 @@ use crate::{
 const CONNECTION_LOST_MESSAGE: &str = "the connection is lost each time that one record is written, so that may exceed \
                                 a limit of the server, such as max_allowed_packet";
 
-/// A batch to write in one transaction, with its positions.
 pub(crate) struct BatchWrite<T> {
     batch: Arc<Batch<T>>,
     pub(crate) shard: ShardHandle,
@@ -72,7 +71,6 @@ impl<T> BatchWrite<T> {
     }
 }
 
-/// A transaction's failure, and the phase in which it occurred.
 pub(crate) struct FailedWrite {
     failure: DatabaseFailure,
     phase: TransactionPhase,
@@ -107,14 +105,12 @@ struct ShardWriteState {
 struct WriteLoopState {
     /// The state of each shard, by shard serial number.
     shards: HashMap<usize, ShardWriteState>,
-    /// The number of transactions that have started.
     started_count: u64,
     /// The highest number of any successful transaction, or 0 if none has succeeded.
     last_success: u64,
     throttle: ConflictThrottle,
     /// A shared copy of the throttle's limits, which the `process` adapter reads.
     limits: Arc<Mutex<WriteLimits>>,
-    /// The faults for which advice has already been logged.
     logged_faults: Vec<FaultKind>,
     /// The error that aborted the writes. It is kept here so that it is returned even if a pipeline step drops errors.
     fatal_error: Option<KinesisError>,
@@ -172,7 +168,6 @@ impl WriteLoopState {
         Ok((BatchWrite { batch, shard, position, committed, is_trial }, attempt))
     }
 
-    /// Returns the state for `shard`, or `None` if there is no state for the handle's generation.
     fn shard_state(&mut self, shard: &ShardHandle) -> Option<&mut ShardWriteState> {
         self.shards.get_mut(&shard.key().shard).filter(|state| state.shard.shares_generation(shard))
     }
@@ -268,7 +263,6 @@ impl WriteLoopState {
         Ok(HandlerResponse::Settle(BatchFailures::unavailable(&reason), trial))
     }
 
-    /// Logs advice for a fault that slows the sink down but loses no data. Each kind of fault is logged only once.
     fn log_advice_once(&mut self, shard: &ShardHandle, fault: FaultKind, reason: &NackReason) {
         let message = match fault {
             FaultKind::Conflict => {

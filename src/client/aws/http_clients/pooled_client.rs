@@ -23,7 +23,6 @@ pub(super) struct PooledClient {
     receive_notify: Notify,
 }
 
-/// A snapshot of a pooled client's calls in flight, and of when it last received data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientActivity {
     pub(super) calls: usize,
@@ -38,7 +37,6 @@ pub(super) struct ClientActivity {
 }
 
 impl PooledClient {
-    /// Wraps an HTTP client as an idle member of the pool, for calls to `origin` only.
     pub(super) fn new(http: SharedHttpClient, origin: &str) -> Arc<Self> {
         let activity = ClientActivity {
             calls: 0,
@@ -100,7 +98,6 @@ impl PooledClient {
     }
 }
 
-/// Counts one call as in flight on a pooled client until it is dropped.
 #[derive(Debug)]
 pub(super) struct ClientCallGuard {
     pub(super) client: Arc<PooledClient>,

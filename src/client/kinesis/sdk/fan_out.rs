@@ -99,8 +99,6 @@ impl FanOutService for SdkService {
         })
     }
 
-    /// Calls SubscribeToShard once, on a dedicated connection unless the user supplied an HTTP client, and returns the
-    /// event stream. Fails if the first frame does not start within `first_frame_timeout`.
     fn subscribe<'a>(
         &'a self,
         consumer_arn: &'a str,
@@ -126,8 +124,6 @@ impl FanOutService for SdkService {
         })
     }
 
-    /// Checks with a SubscribeToShard dry run that this program may subscribe, without displacing an existing
-    /// subscription to the shard.
     fn subscribe_dry_run<'a>(&'a self, consumer_arn: &'a str, shard: &'a ShardId) -> ServiceFuture<'a, ()> {
         Box::pin(async move {
             self.wait_for_credentials(Action::SubscribeToShard).await?;
@@ -154,7 +150,6 @@ fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
     }
 }
 
-/// Converts `origin`, the position at which reading starts, to the `StartingPosition` of a SubscribeToShard request.
 fn starting_position(origin: &Origin) -> Result<StartingPosition, ServiceFailure> {
     let position = StartingPosition::builder();
     let position = match origin {

@@ -18,7 +18,6 @@
 /// share a key, and each copies and hashes it.
 const MAX_KEY_BYTES: usize = 1_024;
 
-/// The value of a protobuf field, by wire type.
 #[derive(Clone, Copy)]
 pub(super) enum ProtobufValue<'a> {
     Varint(u64),
@@ -35,7 +34,6 @@ pub(super) struct UserRecordFields<'a> {
     pub(super) data: &'a [u8],
 }
 
-/// The result of validating an aggregated record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AggregateSummary {
     pub(crate) user_records: u64,
@@ -69,7 +67,6 @@ pub(super) fn summarize(message: &[u8]) -> Option<AggregateSummary> {
     is_valid.then_some(AggregateSummary { user_records, has_all_keys })
 }
 
-/// Parses a `Record` message. Returns `None` if it is malformed or a required field is missing.
 pub(super) fn parse_user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
     let (mut partition_key, mut explicit_hash_key, mut data) = (None, None, None);
     let is_valid = visit_fields(record, |number, value| {
@@ -86,7 +83,6 @@ pub(super) fn parse_user_record(record: &[u8]) -> Option<UserRecordFields<'_>> {
     Some(UserRecordFields { partition_key, explicit_hash_key, data })
 }
 
-/// Returns whether `tag` is a well-formed `Tag` message with its required `key` field.
 fn is_valid_tag(tag: &[u8]) -> bool {
     let mut has_key = false;
     let is_valid = visit_fields(tag, |number, value| {
@@ -143,7 +139,6 @@ fn read_varint(input: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Consumes `length` bytes from `input` and returns them, or returns `None` if `input` is too short.
 fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     let (front, rest) = input.split_at_checked(length)?;
     *input = rest;
