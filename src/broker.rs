@@ -72,7 +72,6 @@ pub struct KinesisBroker {
     reporter: Option<Arc<Reporter>>,
 }
 
-/// A broker's lease store, which is either the in-memory default or set by the user.
 #[derive(Clone)]
 enum BrokerLeaseStore {
     /// The user set no lease store. The `Once` guards the warning that checkpoints are lost when the process exits.
@@ -170,8 +169,6 @@ impl KinesisBroker {
         Self::with_config(Some(Box::new(config)))
     }
 
-    /// Creates a `KinesisBroker` with the default settings: no consumer name, a random owner id and an in-memory lease
-    /// store. If `config` is `None`, `connect` loads the configuration from the SDK's standard chain.
     fn with_config(config: Option<Box<SdkConfig>>) -> Self {
         Self {
             config,

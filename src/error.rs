@@ -590,7 +590,6 @@ fn denied_message(action: Action, stream: &str, source: &ServiceFailure) -> Stri
     }
 }
 
-/// Returns the advice in the message of [`KinesisError::FanOut`]: how an operator can fix the failure `source`.
 fn fan_out_remedy(source: &ServiceFailure) -> String {
     match (source.kind(), source.action()) {
         (FailureKind::Denied, action) => format!("allow {action}, or name a registered consumer by FanOut::arn"),
@@ -692,8 +691,7 @@ impl KinesisError {
         }
     }
 
-    /// Creates a [`Self::Resume`] error for a sink that failed to return a shard's resume position. Replaces `source`
-    /// if its message is unfit to print.
+    /// Replaces `source` if its message is unfit to print.
     pub(crate) fn resume(
         stream: Arc<str>,
         shard: ShardId,

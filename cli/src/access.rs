@@ -71,12 +71,10 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Returns the stream's name or ARN, or a usage error if none was given.
     pub(crate) fn stream_name(&self) -> Result<&str, CliError> {
         self.stream.as_deref().ok_or_else(|| missing_option_error("--stream NAME", "KINESIS_STREAM_NAME"))
     }
 
-    /// Returns a Kinesis client that is not bound to a stream.
     pub(crate) async fn client(&self) -> Result<Client> {
         Ok(Client::new(&self.config(self.endpoint.as_deref()).await?))
     }
@@ -95,7 +93,6 @@ impl Access {
         Ok(StreamClient::new(Client::new(&config), name))
     }
 
-    /// Returns the lease table that `--table` names, in DynamoDB or PostgreSQL, or `None` without that option.
     pub(crate) async fn lease_table(&self) -> Result<Option<LeaseTable>> {
         let Some(name) = self.table.clone() else { return Ok(None) };
         let Some(connection) = &self.postgres else {
@@ -112,7 +109,6 @@ impl Access {
         Ok(Some(LeaseTable::Postgres { store: connection.store(&name)?, name }))
     }
 
-    /// Returns the selected consumer, with a lease store configured for the table's key format.
     pub(crate) async fn consumer(&self) -> Result<Consumer> {
         let stream = self.stream_name()?;
         let table =
@@ -228,7 +224,6 @@ async fn check_profile(name: &str) -> Result<()> {
     Err(CliError::Usage(format!("--profile: there is no AWS profile {name}; the AWS config files have {known}")).into())
 }
 
-/// Returns the region in a stream ARN, or `None` if `stream` is not an ARN.
 fn region_of(stream: &str) -> Option<&str> {
     stream.strip_prefix("arn:")?.split(':').nth(2)
 }

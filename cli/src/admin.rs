@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::output;
 
-/// How long to wait for a stream to become active.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The bounds of the interval for polling a stream's status, which doubles after each poll. An emulator is ready
@@ -24,7 +23,6 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The KMS key that AWS manages for Kinesis. It needs no set-up, and no permission to use it.
 const MANAGED_KEY: &str = "alias/aws/kinesis";
 
-/// A client that manages the streams of one account in one region.
 #[derive(Debug)]
 pub(crate) struct Admin(Client);
 
@@ -52,7 +50,6 @@ impl StreamProperties {
 }
 
 impl From<StreamDescriptionSummary> for StreamProperties {
-    /// Converts the SDK's stream description to the summary that the CLI prints, with status and mode in lower case.
     fn from(stream: StreamDescriptionSummary) -> Self {
         let mode = stream.stream_mode_details.map_or(StreamMode::Provisioned, |details| details.stream_mode);
         Self {
@@ -87,7 +84,6 @@ impl Admin {
         }
     }
 
-    /// Describes the stream with this name or ARN.
     pub(crate) async fn describe(&self, stream: &str) -> Result<StreamProperties> {
         let call = self.0.describe_stream_summary();
         let call = if stream.starts_with("arn:") { call.stream_arn(stream) } else { call.stream_name(stream) };
@@ -106,7 +102,6 @@ impl Admin {
         }
     }
 
-    /// Polls until the stream is active, and returns its summary. Fails after [`ACTIVATION_TIMEOUT`].
     pub(crate) async fn wait_until_active(&self, name: &str) -> Result<StreamProperties> {
         let (started_at, mut poll_interval) = (Instant::now(), MIN_POLL_INTERVAL);
         loop {
@@ -123,7 +118,6 @@ impl Admin {
         }
     }
 
-    /// Waits for a newly created stream, encrypts it with [`MANAGED_KEY`], and waits until that has taken effect.
     pub(crate) async fn encrypt(&self, name: &str) -> Result<()> {
         self.wait_until_active(name).await?;
         let call = self.0.start_stream_encryption().stream_name(name);

@@ -19,7 +19,6 @@ Exit codes:
 /// An error with a dedicated exit code. Any other error, such as a failed call, exits with code 1.
 #[derive(Debug, Error)]
 pub(crate) enum CliError {
-    /// An option is missing or invalid.
     #[error("{0}")]
     Usage(String),
     /// The command was refused, and changed nothing.
@@ -58,7 +57,6 @@ pub(crate) fn format_chain(failure: &anyhow::Error) -> String {
     hints::rewrite_for_cli(&text)
 }
 
-/// Prints the error that ends the program, and returns the exit code.
 pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
     let broken_pipe = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if failure.downcast_ref().is_some_and(broken_pipe) {
@@ -73,7 +71,6 @@ pub(crate) fn report(failure: &anyhow::Error) -> ExitCode {
     ExitCode::from(failure.downcast_ref().map_or(1, CliError::exit_code))
 }
 
-/// Prints clap's help, version or usage error, and returns the exit code.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
     if !error.use_stderr() {
         return error.print().map_or_else(|error| report(&error.into()), |()| ExitCode::SUCCESS);

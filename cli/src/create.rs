@@ -27,7 +27,6 @@ pub(crate) struct CreateOptions {
     if_missing: bool,
 }
 
-/// A stream to create, parsed from `NAME` or `NAME:SHARDS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NewStream {
     pub(crate) name: String,
@@ -37,7 +36,6 @@ pub(crate) struct NewStream {
 impl FromStr for NewStream {
     type Err = &'static str;
 
-    /// Parses the `NAME` or `NAME:SHARDS` argument for a stream to create, and checks that Kinesis allows the name.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (name, shards) = text.split_once(':').map_or((text, None), |(name, shards)| (name, Some(shards)));
         let number = |text: &str| text.parse().ok().filter(|shards| *shards > 0);
@@ -51,14 +49,12 @@ impl FromStr for NewStream {
     }
 }
 
-/// Parses the value of `create --retention` into whole hours, within the range that Kinesis allows.
 fn parse_retention_hours(text: &str) -> Result<i32, &'static str> {
     let time = output::parse_duration(text).ok().filter(|time| *time == Duration::from_hours(time.as_secs() / 3_600));
     let hours = time.and_then(|time| i32::try_from(time.as_secs() / 3_600).ok());
     hours.filter(|hours| (24..=8_760).contains(hours)).ok_or("expected whole hours from 24h to 365d, such as 48h or 7d")
 }
 
-/// Creates and encrypts the stream, and waits until it is active.
 pub(crate) async fn run(options: &CreateOptions, access: &Access, json: bool) -> Result<()> {
     let given = access.stream_name()?;
     let NewStream { name, shards } =

@@ -25,13 +25,11 @@ const INSTANCES: [(&str, Duration); 3] = [
     ("billing-3", Duration::from_millis(120)),
 ];
 
-/// The number of records that the producer puts every [`TICK`].
 const RECORDS_PER_TICK: u32 = 12;
 const TICK: Duration = Duration::from_millis(200);
 
 const SPLIT_INTERVAL: Duration = Duration::from_secs(40);
 
-/// A running demo, which owns the emulators and the background tasks.
 pub(crate) struct Demo {
     access: Access,
     tasks: JoinSet<Result<()>>,
@@ -78,7 +76,6 @@ impl Demo {
         Ok(Self { access, tasks, _dynamodb: dynamodb })
     }
 
-    /// Returns the options that point a command at the demo's stream and consumer.
     pub(crate) fn access(&self) -> &Access {
         &self.access
     }
@@ -103,7 +100,6 @@ async fn wait_until_assigned(access: &Access) -> Result<()> {
     }
 }
 
-/// Runs one of the demo's consumer instances, which processes one record at a time and takes `work_time` for each.
 async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     let handled = records.try_for_each(async |delivery| {
         sleep(work_time).await;
@@ -113,7 +109,6 @@ async fn consume(records: Subscription, work_time: Duration) -> Result<()> {
     Ok(handled.await?)
 }
 
-/// Publishes sample orders forever.
 async fn produce(kinesis: Harness) -> Result<()> {
     for number in 0_u32.. {
         let order = |item| {

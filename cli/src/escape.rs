@@ -12,7 +12,6 @@ fn needs_escape(ch: char) -> bool {
     ch.is_control() || is_bidi || is_hidden || matches!(ch, '\u{2028}' | '\u{2029}')
 }
 
-/// Calls `escape` to write a replacement for each character of `text` that [`needs_escape`] flags.
 fn escape_with(text: &str, escape: impl Fn(&mut String, char)) -> Cow<'_, str> {
     let mut escaped = String::new();
     let (mut copied, mut checked) = (0, 0);

@@ -23,10 +23,8 @@ fn command_uses_option(command: &str, option: &str) -> bool {
     }
 }
 
-/// Hides unused global options from the help of each subcommand.
 pub(crate) fn hide_unused(root: Command) -> Command {
-    /// Hides the `globals` that `command` does not use from its help, and recurses into its subcommands. `parent_path`
-    /// is the name of the enclosing command, such as `demo`, or empty.
+    /// `parent_path` is the name of the enclosing command, such as `demo`, or empty.
     fn hide(command: Command, parent_path: &str, globals: &[Arg]) -> Command {
         let name = format!("{parent_path} {}", command.get_name()).trim_start().to_owned();
         let unused = globals.iter().filter(|option| !command_uses_option(&name, option.get_id().as_str()));

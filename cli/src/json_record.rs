@@ -174,8 +174,6 @@ fn parse_headers(list: Option<&RawValue>, object: Option<&RawValue>) -> Result<V
     }
 }
 
-/// Returns the bytes of the field `name`, given either as `text` or `encoded` in Base64. Exactly one of the two must be
-/// present. This is the inverse of [`with_bytes`].
 fn decode_bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Vec<u8>, String> {
     match (text, encoded) {
         (Some(text), None) => Ok(text.into_bytes()),

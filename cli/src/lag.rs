@@ -25,7 +25,6 @@ pub(crate) struct LagOptions {
     reads: leases::ReadLimitOptions,
 }
 
-/// Prints the lag of each listed shard that has not been read to its end, and checks it against `--max`.
 pub(crate) async fn run(options: &LagOptions, access: &Access, json: bool) -> Result<()> {
     let mut rows = leases::collect_rows(access, Duration::ZERO, options.reads.reads).await?;
     rows.retain(|row| row.checkpoint_expired || row.state != State::Ended && row.closed.is_some());
@@ -36,8 +35,6 @@ pub(crate) async fn run(options: &LagOptions, access: &Access, json: bool) -> Re
     printed
 }
 
-/// Prints the table of the `lag` command: each shard's lag and owner. A lag that could not be measured shows as
-/// `unknown`.
 fn print(rows: &[ShardRow]) -> Result<()> {
     let mut table = output::table(&[Number("LAG"), Text("SHARD"), Text("OWNER")]);
     for row in rows {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use kinesis_stream::Checkpoint;
 
-/// The parts of a `GetRecords` response that the search needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     /// `MillisBehindLatest`: 0 at the tip.
@@ -19,7 +18,6 @@ pub(crate) struct Page {
     pub(crate) next_iterator: Option<String>,
 }
 
-/// A consumer's measured lag on one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardLag {
     /// How far the checkpoint is behind the tip; zero if all records are settled.
@@ -39,7 +37,6 @@ pub(crate) struct LagSearch {
     pub(crate) checkpoint: Checkpoint,
     /// No record after the checkpoint arrived before this time, in Unix milliseconds.
     pub(crate) quiet_until: Option<i64>,
-    /// The shard iterator for the next read.
     iterator: Option<String>,
     /// The arrival time of the checkpoint's record, or of the first one after its timestamp, in Unix milliseconds.
     arrived_at: Option<i64>,
@@ -95,7 +92,6 @@ impl LagSearch {
     }
 
     /// Advances the search with the page that [`next_read`](Self::next_read) requested. `now` is in Unix milliseconds.
-    /// The search ends at the first record after the checkpoint, whose age is the lag.
     pub(crate) fn on_page(&mut self, page: Page, now: i64) {
         let Page { behind, records, next_iterator } = page;
         if let Some((number, arrived_at)) = records.first()

@@ -43,7 +43,6 @@ pub(crate) struct ReadLimitOptions {
     pub(crate) reads: u32,
 }
 
-/// Prints the state, owner, lag and checkpoint of each shard.
 pub(crate) async fn run(options: &LeasesOptions, access: &Access, json: bool) -> Result<()> {
     let rows = collect_rows(access, options.watch, options.reads.reads).await?;
     if json {
@@ -133,7 +132,6 @@ fn unleased_ready_shards<'a>(shards: &'a [Shard], leases: &'a Leases) -> impl It
     open.filter(move |shard| !known.is_empty() && !known.contains(shard) && !waiting.contains(shard))
 }
 
-/// Builds the table that the `leases` command prints, with one line per shard.
 fn table(rows: &[&ShardRow]) -> Table {
     let mut table = output::table(&[
         Text("SHARD"),

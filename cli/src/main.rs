@@ -80,8 +80,6 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Runs the subcommand that the command line selects. `leases`, `lag` and `top` first infer the consumer if none was
-/// named.
 async fn run(CliOptions { command, access, json, .. }: CliOptions) -> anyhow::Result<()> {
     match command {
         Command::View(view @ (View::Leases(_) | View::Lag(_) | View::Top(_))) => {

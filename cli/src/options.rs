@@ -12,7 +12,6 @@ use crate::{
     access::Access, cli_error, create, globals, keys, lag, leases, put, redrive, release, reset, streams, tail, top,
 };
 
-/// The clap id of the positional `STREAM` argument.
 const STREAM_OPERAND_ID: &str = "stream-operand";
 
 /// Put and print the records of a Kinesis stream, and see and steer its consumers.
@@ -35,7 +34,6 @@ impl CliOptions {
     /// Builds the clap command tree. Each subcommand without other positional arguments accepts the stream as a
     /// positional argument.
     pub(crate) fn build_command() -> clap::Command {
-        /// Adds the positional `STREAM` argument to each leaf command that has no positional arguments.
         fn with_operand(command: clap::Command) -> clap::Command {
             if command.has_subcommands() || command.get_positionals().next().is_some() {
                 return command.mut_subcommands(with_operand);

@@ -14,7 +14,6 @@ use serde::Serialize;
 
 use crate::escape;
 
-/// The text of a cell that has no value.
 const PLACEHOLDER: &str = "-";
 
 /// The progress bar that shares stderr with [`print_stderr`]. A command shows at most one bar.
@@ -24,7 +23,6 @@ static PROGRESS_BAR: OnceLock<WeakProgressBar> = OnceLock::new();
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Heading {
     Text(&'static str),
-    /// A right-aligned heading, for numbers and durations.
     Number(&'static str),
 }
 
@@ -39,7 +37,6 @@ pub(crate) fn table(headings: &[Heading]) -> Table {
     table
 }
 
-/// Prints the table on stdout, with two spaces between columns.
 pub(crate) fn print_table(mut table: Table) -> io::Result<()> {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
@@ -52,7 +49,6 @@ pub(crate) fn print_line(text: &str) -> io::Result<()> {
     write_line(&mut io::stdout().lock(), text)
 }
 
-/// Writes an escaped line.
 pub(crate) fn write_line(out: &mut impl Write, text: &str) -> io::Result<()> {
     writeln!(out, "{}", escape::line(text))
 }
@@ -77,20 +73,18 @@ pub(crate) fn register_progress_bar(bar: &ProgressBar) {
     }
 }
 
-/// Prints one JSON object on one line.
 pub(crate) fn print_json(object: &impl Serialize) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout().lock());
     write_json(&mut out, object)?;
     out.flush()
 }
 
-/// Writes one JSON object on one line.
 pub(crate) fn write_json(out: &mut impl Write, object: &impl Serialize) -> io::Result<()> {
     object.serialize(&mut serde_json::Serializer::with_formatter(&mut *out, escape::JsonFormatter))?;
     writeln!(out)
 }
 
-/// Creates a text cell. The text is escaped, because it may come from a lease table or a stream.
+/// The text is escaped, because it may come from a lease table or a stream.
 pub(crate) fn text_cell(text: &str) -> Cell {
     Cell::new(escape::line(text))
 }
@@ -100,12 +94,10 @@ pub(crate) fn colored_cell(word: &str, color: Option<Color>) -> Cell {
     if let Some(color) = color { cell.fg(color) } else { cell }
 }
 
-/// Creates a right-aligned cell for a formatted number or duration. `None` shows the placeholder.
 pub(crate) fn number_cell(value: Option<String>) -> Cell {
     Cell::new(value.unwrap_or_else(|| PLACEHOLDER.to_owned())).set_alignment(CellAlignment::Right)
 }
 
-/// Returns the text, or the placeholder `-` for `None`.
 pub(crate) fn or_placeholder(text: Option<&str>) -> &str {
     text.unwrap_or(PLACEHOLDER)
 }
@@ -144,12 +136,10 @@ pub(crate) fn format_system_time(time: SystemTime) -> Option<String> {
     Timestamp::try_from(time).ok().map(|time| format!("{time:.3}"))
 }
 
-/// Formats a count with its noun, such as `1 record` or `2 records`.
 pub(crate) fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Formats a checkpoint for display, showing a timestamp as a date or as `horizon`.
 pub(crate) fn format_checkpoint(checkpoint: &Checkpoint) -> String {
     match checkpoint {
         Checkpoint::Since(..=0) => "horizon".to_owned(),

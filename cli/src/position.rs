@@ -50,7 +50,6 @@ const KINESIS_LAUNCH: Timestamp = Timestamp::constant(1_385_856_000, 0);
 /// A Unix time with more digits is read as milliseconds, because in seconds it would be after the year 5000.
 const MAX_SECONDS_DIGITS: usize = 11;
 
-/// A position from the command line, with the details needed to validate it and to warn about it.
 #[derive(Clone, Debug)]
 pub(crate) struct PositionArg {
     pub(crate) position: KinesisPosition,
@@ -69,7 +68,6 @@ enum PositionArgKind {
     Record(ShardId, SequenceNumber),
 }
 
-/// The stored record that a position refers to.
 #[derive(Debug)]
 pub(crate) struct FoundRecord {
     pub(crate) shard: ShardId,
@@ -141,7 +139,6 @@ impl PositionArg {
         }
     }
 
-    /// Prints a note that the time is read as UTC, if it was given without a time zone.
     pub(crate) fn warn_if_assumed_utc(&self) {
         if let Some(time) = self.assumed_utc {
             output::print_stderr(&format!(
@@ -216,7 +213,6 @@ impl FromStr for PositionArg {
     }
 }
 
-/// Translates a prefix from another tool's syntax, such as `at_timestamp` or `s@`, using [`PREFIX_ALIASES`].
 fn normalize_prefix(text: String) -> String {
     let rest = PREFIX_ALIASES.iter().find_map(|(alias, replacement)| Some((replacement, text.strip_prefix(alias)?)));
     rest.map(|(replacement, rest)| format!("{replacement}{}", rest.trim_start_matches([' ', ':', '=']))).unwrap_or(text)
@@ -274,7 +270,6 @@ fn parse_zoned_time(text: &str) -> Option<Timestamp> {
     text.replace(" utc", "z").replace(" +", "+").replace(" -", "-").parse().ok()
 }
 
-/// Parses a date and time that has no time zone, as UTC.
 fn parse_utc_time(text: &str) -> Option<Timestamp> {
     // Reject a time zone in brackets, which the parser would silently ignore.
     let time: DateTime = text.parse().ok().filter(|_| !text.contains('['))?;

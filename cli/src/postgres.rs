@@ -12,7 +12,6 @@ use crate::cli_error::CliError;
 pub(crate) struct ConnectionString(String);
 
 impl ConnectionString {
-    /// Creates a lease store for `table`.
     pub(crate) fn store(&self, table: &str) -> Result<PostgresLeaseStore> {
         Ok(PostgresLeaseStore::new(&self.0, table).map_err(|error| CliError::Usage(error.to_string()))?)
     }

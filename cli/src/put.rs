@@ -112,7 +112,6 @@ impl PutOptions {
         format!(". If that is the stream, put -s before {}", file.display())
     }
 
-    /// Suggests `--format csv` if a file name has a CSV or TSV extension and no format was given.
     fn warn_if_csv_file(&self) {
         let is_table = |extension: &str| ["csv", "tsv"].iter().any(|it| extension.eq_ignore_ascii_case(it));
         let mut names = self.files.iter().map(|file| file.to_string_lossy()).filter(|_| self.source.is_auto_detected());
@@ -123,8 +122,6 @@ impl PutOptions {
         }
     }
 
-    /// Returns the publisher settings for `put`: the stream, ordered by key unless `--unordered` is given, and
-    /// aggregated with `--aggregate`.
     fn target(&self, stream: &str) -> PublishTo {
         let order = if self.unordered { PublishOrder::Relaxed } else { PublishOrder::ByKey };
         let target = PublishTo::new(stream).order(order);
@@ -132,7 +129,6 @@ impl PutOptions {
     }
 }
 
-/// The totals that `put` prints at the end.
 #[derive(Debug)]
 struct PutSummary {
     published: u64,
@@ -144,7 +140,6 @@ struct PutSummary {
     failed: u64,
 }
 
-/// Why a record was not published.
 enum PutFailure {
     /// The record is malformed, invalid or refused. `put` reports it and continues.
     Rejected(String),
@@ -152,7 +147,6 @@ enum PutFailure {
     Failed(KinesisError),
 }
 
-/// Publishes the input, and prints a summary.
 pub(crate) async fn run(options: PutOptions, access: &Access, json: bool) -> Result<()> {
     options.source.check(&options.key)?;
     options.warn_if_csv_file();
@@ -201,7 +195,6 @@ fn progress_bar(size: Option<u64>) -> Result<ProgressBar> {
     Ok(bar)
 }
 
-/// Turns the channel into a stream that yields at most `rate` items per second, or is unlimited if `rate` is `None`.
 fn rate_limited(items: UnboundedReceiver<Item>, rate: Option<NonZeroU32>) -> impl Stream<Item = Item> {
     stream::unfold((items, Instant::now()), move |(mut items, mut due)| async move {
         let item = items.recv().await?;
@@ -265,8 +258,7 @@ async fn publish(
 }
 
 /// Publishes one item and then releases its read-ahead permit, which lets the input thread read on. Returns the item's
-/// place in the input, and its payload size or the failure. `PutFailure::Rejected` concerns only this record, while
-/// `PutFailure::Failed` stops the command.
+/// place in the input, and its payload size or the failure.
 async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Origin, Result<u64, PutFailure>) {
     let sent = async {
         let record = record.map_err(PutFailure::Rejected)?;
@@ -284,7 +276,6 @@ async fn send(Item { origin, record, permit }: Item, sink: &PublishSink) -> (Ori
 }
 
 impl PutSummary {
-    /// Prints the final totals of `put` on stdout, as one line of text or JSON. `time` is how long publishing took.
     fn print(&self, stream: &str, time: Duration, json: bool) -> io::Result<()> {
         let Self { published, bytes, rejected: Rejects { count: rejected, .. }, failed } = *self;
         if json {

@@ -133,7 +133,6 @@ impl Filter {
     }
 }
 
-/// Returns the stream name, given a name or an ARN.
 fn stream_name(stream: &str) -> &str {
     stream.rsplit('/').next().unwrap_or(stream)
 }
@@ -289,7 +288,6 @@ fn should_abort(error: &KinesisError, has_letters: bool) -> bool {
     !is_tolerated || !has_letters && denied_action(error).is_some()
 }
 
-/// Returns the denied API action and its stream, if `error` is a read that failed for lack of permission.
 fn denied_action(error: &KinesisError) -> Option<(Action, &str)> {
     match error {
         KinesisError::Read { stream, source, .. } if source.kind() == FailureKind::Denied => {
@@ -299,7 +297,6 @@ fn denied_action(error: &KinesisError) -> Option<(Action, &str)> {
     }
 }
 
-/// Replaces a denied read error with a message that names the required permissions. Other errors pass through.
 fn with_permission_hint(error: KinesisError) -> anyhow::Error {
     let Some((action, stream)) = denied_action(&error) else { return error.into() };
     let cause = error.source().map(ToString::to_string).unwrap_or_default();

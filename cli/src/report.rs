@@ -46,7 +46,6 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Returns the word for this lease state in the `STATE` column.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -60,7 +59,6 @@ impl State {
         }
     }
 
-    /// Returns the colour in which the state is shown, or `None` for the default colour.
     pub(crate) fn color(self) -> Option<Color> {
         match self {
             Self::Live => Some(Color::Green),
@@ -116,7 +114,6 @@ fn text<S: serde::Serializer>(value: &Option<impl ToString>, serializer: S) -> R
 }
 
 impl ShardRow {
-    /// Creates a shard's report row with only its id and lease state. The caller fills in the lease and lag fields.
     fn new(shard: ShardId, state: State) -> Self {
         Self {
             shard,
@@ -180,7 +177,6 @@ impl ShardRow {
         self.lag.map(|lag| format!("{prefix}{}", output::format_duration(lag)))
     }
 
-    /// Returns the lag, or `None` if it is unknown or only an upper bound.
     pub(crate) fn exact_lag(&self) -> Option<Duration> {
         self.lag.filter(|_| !self.lag_is_upper_bound)
     }

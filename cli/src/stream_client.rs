@@ -35,7 +35,6 @@ use crate::{
 /// The largest record size that any stream allows.
 pub(crate) const MAX_RECORD_BYTES: usize = 10 << 20;
 
-/// The maximum number of shards that are read concurrently.
 pub(crate) const MAX_CONCURRENT_READS: usize = 32;
 
 /// The interval between two reads of a shard. It leaves two of the shard's five reads per second to the consumers.
@@ -50,7 +49,6 @@ const SEARCH_READ_DELAY: Duration = Duration::from_millis(200);
 const THROTTLE_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_THROTTLED_ATTEMPTS: u32 = 30;
 
-/// A Kinesis client that is bound to one stream.
 #[derive(Debug)]
 pub(crate) struct StreamClient {
     client: Client,
@@ -58,7 +56,6 @@ pub(crate) struct StreamClient {
     name: String,
 }
 
-/// The result of [`StreamClient::describe`]: the stream's properties and the service's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamInfo {
     /// The stream's creation time, in Unix milliseconds.
@@ -75,7 +72,6 @@ impl StreamInfo {
         self.retention_hours.map(|hours| i64::from(hours) * 3_600_000)
     }
 
-    /// Returns what the stream retains now.
     pub(crate) fn retention(self, is_for_kcl: bool) -> Retention {
         let horizon = self.retention_millis().map(|millis| self.clock.now().saturating_sub(millis));
         Retention { horizon, created: self.created, is_for_kcl }
@@ -281,7 +277,6 @@ impl StreamClient {
         Ok(Vec::new())
     }
 
-    /// Makes one `GetRecords` call for at most `limit` records.
     pub(crate) async fn read(&self, shard: &ShardId, iterator: Option<String>, limit: i32) -> Result<GetRecordsOutput> {
         // A stream in another account can be read only if the request has its ARN.
         let (_, arn) = self.name_or_arn();
@@ -312,7 +307,6 @@ fn is_throttled(error: &anyhow::Error) -> bool {
     matches!(code, Some("ProvisionedThroughputExceededException" | "KMSThrottlingException"))
 }
 
-/// Returns whether [`StreamClient::describe`] failed because the stream does not exist.
 pub(crate) fn is_stream_not_found(error: &anyhow::Error) -> bool {
     let failed = error.downcast_ref::<SdkError<DescribeStreamSummaryError>>();
     failed.and_then(ProvideErrorMetadata::code) == Some("ResourceNotFoundException")
@@ -332,8 +326,6 @@ pub(crate) fn is_position_rejected(error: &anyhow::Error) -> bool {
 }
 
 impl From<GetRecordsOutput> for Page {
-    /// Reduces a `GetRecords` response to the lag, sequence numbers, arrival times and next iterator, which the lag
-    /// search and the arrival rate need.
     fn from(read: GetRecordsOutput) -> Self {
         let behind = u64::try_from(read.millis_behind_latest.unwrap_or_default()).unwrap_or_default();
         let records = read.records.iter().map(|record| (record.sequence_number.clone(), arrived_at(record))).collect();
@@ -353,7 +345,6 @@ fn to_unix_millis(time: DateTime) -> Option<i64> {
     time.secs().checked_mul(1_000)?.checked_add(millis)
 }
 
-/// An interceptor that reads the `Date` header of a response.
 #[derive(Clone, Debug, Default)]
 struct ResponseDate(Arc<Mutex<Option<i64>>>);
 
@@ -369,7 +360,6 @@ impl Intercept for ResponseDate {
         "ResponseDate"
     }
 
-    /// Stores the response's `Date` header in Unix milliseconds, from which the CLI estimates the service's clock.
     fn read_before_deserialization(
         &self,
         context: &BeforeDeserializationInterceptorContextRef<'_>,

@@ -106,7 +106,6 @@ impl TailOptions {
         (json || !is_control_message).then_some((record, content))
     }
 
-    /// Prints one record as JSON, as a raw payload, or as human-readable lines.
     fn print(
         &self,
         stdout: &mut BufferedStdout,
@@ -199,8 +198,6 @@ pub(crate) async fn run(options: TailOptions, access: &Access, json: bool) -> Re
     printed
 }
 
-/// Prints the records that pass the filters of `tail`, until the subscription ends or `--limit` records have been
-/// printed.
 async fn print_all(mut records: Subscription, options: &TailOptions, json: bool) -> Result<()> {
     let lines = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout());
     let mut stdout = BufferedStdout { lines, is_terminal: io::stdout().is_terminal() };
@@ -241,13 +238,11 @@ fn format_time(time: Option<SystemTime>) -> String {
     output::or_placeholder(time.and_then(output::format_system_time).as_deref()).to_owned()
 }
 
-/// Formats an event of CloudWatch Logs as one line with its time, log group, log stream and message.
 fn format_event(event: &LogEvent) -> String {
     let time = format_time(Some(event.timestamp));
     format!("{time}  {}  {}  {}", event.log_group, event.log_stream, event.message.trim_end())
 }
 
-/// Formats a record as one line with its time, shard, partition key, headers and payload.
 fn format_record(record: &Record, content: &DecodedPayload) -> String {
     let key = output::or_placeholder(record.partition_key());
     let mut columns = vec![format_time(record.arrived_at()), record.shard().to_string(), key.to_owned()];

@@ -34,7 +34,6 @@ pub struct FanOut {
     pub(crate) or_polling: bool,
 }
 
-/// A registered consumer, identified by its name or its ARN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FanOutConsumer {
     Named(Arc<str>),
@@ -73,7 +72,6 @@ impl FanOut {
         self
     }
 
-    /// Checks that the name or ARN of the enhanced fan-out consumer is valid for `stream`.
     pub(crate) fn check(&self, stream: &str) -> Result<(), KinesisError> {
         match &self.consumer {
             FanOutConsumer::Named(name) => check_stream_name(name).map_err(|error| match error {

@@ -29,17 +29,14 @@ pub enum TooOld {
 /// two listings.
 const CLOCK_SLACK_MILLIS: i64 = 1_000;
 
-/// The `max_age` and `too_old` settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct MaxAge {
-    /// The age above which a record is too old.
     pub(crate) limit: Option<Duration>,
     /// The action for a record that is too old, or `None` if the user has not set it.
     pub(crate) too_old: Option<TooOld>,
 }
 
 impl MaxAge {
-    /// Checks that `max_age` is in range, and that `too_old` is consistent with it and with the dead-letter settings.
     pub(crate) fn check(&self, has_dead_letter: bool) -> Result<(), KinesisError> {
         let invalid = |problem| Err(KinesisError::invalid("too_old", problem));
         match (self.limit, self.too_old) {

@@ -9,7 +9,6 @@ use std::{
     },
 };
 
-/// The kind of sink that stores a subscription's positions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum PositionSink {
     /// No sink stores positions. Shards resume at their checkpoints in the lease store.

@@ -21,7 +21,6 @@ pub(crate) const MIN_REJECTION_RUN: u32 = 20;
 /// retention period of a Kinesis stream.
 pub(crate) const MAX_REDELIVERY_DELAY: Duration = Duration::from_hours(24);
 
-/// The settings for redelivering a record, and for handling a record that has exhausted its attempts.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetrySettings {
     pub(crate) initial_backoff: Duration,
@@ -29,7 +28,6 @@ pub(crate) struct RetrySettings {
     pub(crate) max_attempts: Option<u32>,
     /// The length of a run of rejections that ends the subscription.
     pub(crate) stop_after_rejections: Option<u32>,
-    /// The stream that receives the dead letters.
     pub(crate) dead_letter: Option<Arc<str>>,
     /// The shard count with which to create the dead-letter stream if it is missing, or `None` if it must exist.
     pub(crate) create_dead_letter: Option<u32>,
@@ -61,7 +59,6 @@ pub enum DeadLetterFormat {
 }
 
 impl RetrySettings {
-    /// Returns whether dead letters have a destination: a stream or a function.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.dead_letter.is_some() || self.dead_letter_with.is_some()
     }
@@ -92,7 +89,6 @@ impl RetrySettings {
 }
 
 impl Default for RetrySettings {
-    /// Returns the default `RetrySettings`: unlimited attempts, a backoff from 1 s to 1 min, and no dead letters.
     fn default() -> Self {
         Self {
             initial_backoff: Duration::from_secs(1),
@@ -107,12 +103,10 @@ impl Default for RetrySettings {
     }
 }
 
-/// Why a record was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NackReason {
     /// A nack without a reason.
     Nacked,
-    /// The delivery was dropped.
     Dropped,
     /// The delivery was dropped by a panicking thread.
     Panicked,

@@ -11,7 +11,6 @@ pub(crate) const RETENTION_GRACE: Duration = Duration::from_mins(10);
 
 // The watchdog (L10)
 
-/// How often the watchdog checks every shard.
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a record that has not failed may stay unsettled. This is the default of `HealthLimits::unsettled`.
@@ -94,7 +93,6 @@ pub(crate) const INITIAL_ITEM_BACKOFF: Duration = Duration::from_millis(200);
 /// The backoff after the first refusal of a batch. A batch may be its sink's only caller, so it must retry before a
 /// small burst allowance has refilled.
 pub(crate) const INITIAL_BATCH_BACKOFF: Duration = Duration::from_millis(100);
-/// The maximum backoff after a refusal.
 pub(crate) const MAX_OVERLOAD_BACKOFF: Duration = Duration::from_secs(4);
 
 /// The minimum time over which a batch step measures its throughput, to decide whether to pace its retries.
@@ -105,7 +103,6 @@ pub(crate) const MAX_PACE_DURATION: Duration = Duration::from_mins(2);
 /// How long a sink must accept calls without a refusal for a batch step to discard its pace and its measurements.
 pub(crate) const OVERLOAD_END_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum `Retry-After` that is honoured.
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_mins(5);
 
 /// The minimum interval between a refused item's early retries, in which it takes the slot of a call that has just
@@ -119,7 +116,6 @@ pub(crate) const OVERLOAD_STALL_LIMIT: Duration = Duration::from_mins(2);
 
 /// How long an adapter waits for a gap before the first probe.
 pub(crate) const FIRST_GAP_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// The interval between the probes for a gap.
 pub(crate) const GAP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The minimum interval between checks of a record that another task may settle or release.
@@ -170,7 +166,6 @@ pub(crate) const HALVING_INTERVAL: Duration = Duration::from_millis(100);
 
 // Sinks that store positions (Z1, Z2)
 
-/// The timeout of one call to the sink.
 pub(crate) const SINK_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The initial and the maximum backoff after a failed call to the sink.
@@ -195,7 +190,6 @@ pub(crate) const CLAIM_CONFLICT_RETENTION: Duration = Duration::from_hours(1);
 /// Signals within this window count as a single request to stop.
 pub(crate) const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
-/// The default of `drain_timeout`.
 pub(crate) const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum time from the end of the drain to the end of the close (L9).

@@ -126,8 +126,7 @@ impl fmt::Display for CallTarget {
 }
 
 impl ServiceFailure {
-    /// Creates a `ServiceFailure` for a failed Kinesis call, without a source, an HTTP status or a target. A very long
-    /// `detail` is truncated.
+    /// A very long `detail` is truncated.
     pub(crate) fn new(action: Action, kind: FailureKind, detail: impl AsRef<str>) -> Self {
         let detail = truncate(detail.as_ref()).into();
         Self {
@@ -153,7 +152,6 @@ impl ServiceFailure {
         Self { target: Some(Arc::clone(target)), ..self }
     }
 
-    /// Extends the message with the proxy through which the call was routed.
     pub(crate) fn with_proxy(self, proxy: &str) -> Self {
         Self { detail: format!("{} through the proxy {proxy}", self.detail).into(), ..self }
     }
@@ -183,7 +181,6 @@ impl ServiceFailure {
         Self { status: NonZeroU16::new(status), ..self }
     }
 
-    /// Returns whether a gateway timed out the call (HTTP 408 or 504).
     pub(crate) fn is_gateway_timeout(&self) -> bool {
         matches!(self.status.map(NonZeroU16::get), Some(408 | 504))
     }
@@ -200,7 +197,6 @@ impl ServiceFailure {
         self.unknown_credentials
     }
 
-    /// Returns whether the call was not sent because no credentials were found.
     pub(crate) fn lacks_credentials(&self) -> bool {
         self.kind == FailureKind::Credentials && *self.detail == *NO_CREDENTIALS
     }
@@ -279,12 +275,10 @@ impl Error for ServiceFailure {
     }
 }
 
-/// Returns the messages of all causes of `error`, outermost first.
 fn causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = String> {
     iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string)
 }
 
-/// Wraps an error for use as a source, with [`printable_source`].
 fn into_source(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
     printable_source(Arc::new(source))
 }
@@ -391,7 +385,6 @@ impl StoreError {
         Self { is_start_failure: true, ..self }
     }
 
-    /// Returns whether this error made `subscribe` fail.
     pub(crate) fn is_start_failure(&self) -> bool {
         self.is_start_failure
     }

@@ -21,7 +21,6 @@ pub(crate) enum SubscriptionWork {
 /// Whether a failure can clear without an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
-    /// The failure is transient.
     Automatic,
     /// The failure may be transient, or may need an operator. For example, credentials are missing or are not accepted.
     Uncertain,
@@ -52,13 +51,12 @@ impl KinesisError {
 }
 
 impl StoreError {
-    /// Returns whether an operator may have to fix this failure.
     pub(crate) fn may_need_operator(&self) -> bool {
         self.recovery() != Recovery::Automatic
     }
 
-    /// Classifies this lease store failure by whether it can clear without an operator. `Recovery::Uncertain` means
-    /// that it may be transient but needs an operator if it persists, as with missing credentials or a full disk.
+    /// `Recovery::Uncertain` means that it may be transient but needs an operator if it persists, as with missing
+    /// credentials or a full disk.
     pub(crate) fn recovery(&self) -> Recovery {
         match self.kind() {
             StoreErrorKind::Unusable => Recovery::NeedsOperator,
@@ -70,8 +68,8 @@ impl StoreError {
 }
 
 impl ServiceFailure {
-    /// Classifies this failure by whether it can clear without an operator. `Recovery::Uncertain` means that the
-    /// credentials do not load, have expired, or are unknown to the service, as new keys are for a few seconds.
+    /// `Recovery::Uncertain` means that the credentials do not load, have expired, or are unknown to the service, as
+    /// new keys are for a few seconds.
     pub(crate) fn recovery(&self) -> Recovery {
         if self.has_unknown_credentials() { Recovery::Uncertain } else { self.kind().recovery() }
     }
@@ -85,8 +83,6 @@ impl ServiceFailure {
 }
 
 impl FailureKind {
-    /// Classifies this kind of failure by whether it can clear without an operator.
-    ///
     /// `NotFound` counts as transient: if a read finds no stream or shard, a shard listing shows what happened to it.
     pub(crate) fn recovery(self) -> Recovery {
         match self {

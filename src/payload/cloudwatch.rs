@@ -177,8 +177,6 @@ fn nested_bytes(json: &[u8]) -> usize {
     nested
 }
 
-/// Converts a message into one [`LogEvent`] per event, which share the message's owner, log group and log stream.
-/// Yields an error for an event whose timestamp is out of range.
 fn into_log_events(message: Message) -> impl Iterator<Item = Result<LogEvent, PayloadError>> {
     let Message { owner, log_group, log_stream, log_events, .. } = message;
     let [owner, log_group, log_stream] = [owner, log_group, log_stream].map(Arc::<str>::from);

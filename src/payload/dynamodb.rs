@@ -170,7 +170,6 @@ impl TableChange<Item> {
         PlainChange(self)
     }
 
-    /// Converts the old and new images with `image`. An error names the image that failed to convert.
     fn convert<T, E: fmt::Display>(self, image: impl Fn(Item) -> Result<T, E>) -> Result<TableChange<T>, PayloadError> {
         let Self { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = self;
         let image = |name: &str, item: Option<Item>| {
@@ -206,7 +205,6 @@ fn parse(payload: &[u8]) -> Result<TableChange<Item>, PayloadError> {
     })
 }
 
-/// Applies [`normalize_attribute`] to every attribute of an item or map. An error names the attribute that failed.
 fn normalize_attributes(members: &mut HashMap<String, AttributeValue>) -> Result<(), String> {
     members
         .iter_mut()

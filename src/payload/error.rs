@@ -29,7 +29,7 @@ pub enum PayloadError {
 }
 
 impl PayloadError {
-    /// Creates a `Malformed` error. The cause is truncated and escaped, because it may quote the payload.
+    /// The cause is truncated and escaped, because it may quote the payload.
     pub(super) fn malformed(format: &'static str, cause: impl fmt::Display) -> Self {
         Self::Malformed { format, cause: escape(&truncate(&cause.to_string())) }
     }

@@ -160,14 +160,11 @@ fn skip_spring_header(bytes: &[u8]) -> Option<&[u8]> {
     Some(rest)
 }
 
-/// Splits off a field that is prefixed with its 4-byte big-endian length. Returns the field and the remaining bytes, or
-/// `None` if `bytes` is too short.
 fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
-/// Returns whether `text` starts with a complete, valid JSON object or array, ignoring leading whitespace.
 fn begins_with_json(text: &[u8]) -> bool {
     matches!(text.trim_ascii_start(), [b'{' | b'[', ..])
         && matches!(Deserializer::from_slice(text).into_iter::<IgnoredAny>().next(), Some(Ok(_)))
@@ -187,7 +184,6 @@ fn invalid_token_hint(text: &[u8], error: &Error) -> Option<String> {
     Some(format!("JSON does not allow {token}"))
 }
 
-/// Returns an error hint that suggests `json_lines` if `text` starts with at least two valid JSON values.
 fn multiple_values_hint(text: &[u8]) -> Option<String> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     matches!((values.next(), values.next()), (Some(Ok(_)), Some(Ok(_))))

@@ -34,7 +34,6 @@ const HOST_CLOCK_SLACK_MILLIS: i64 = 60_000;
 pub(crate) struct ServiceNow {
     /// A lower bound of the service's time.
     pub(crate) at_least: i64,
-    /// The best estimate of the service's time.
     estimate: i64,
     /// The latest timestamp that a caller waits for: the end of the second that the service reported, or `at_least` if
     /// it reported no time. Later timestamps are clamped to it.
@@ -56,7 +55,6 @@ impl ServiceNow {
         Self { at_least, estimate: host_millis, max_awaitable: at_least }
     }
 
-    /// Returns the bounds and the estimate of the service's time for `elapsed` later.
     pub(crate) fn advanced_by(self, elapsed: Duration) -> Self {
         let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
         Self {
@@ -77,8 +75,6 @@ impl ServiceNow {
         }
     }
 
-    /// Returns how long to wait until both the forced and the initial position have certainly passed on the service's
-    /// clock.
     pub(crate) fn time_until_start(self, settings: &StartSettings) -> Duration {
         let positions = settings.forced.iter().chain([&settings.initial]);
         positions.map(|position| self.time_until(position)).max().unwrap_or(Duration::ZERO)
@@ -106,7 +102,6 @@ impl ServiceNow {
         }
     }
 
-    /// Converts a requested position to an absolute position, by subtracting an `ago` duration from the current time.
     pub(crate) fn resolve(self, KinesisPosition(requested): KinesisPosition) -> Position {
         match requested {
             RequestedPosition::Fixed(position) => position,

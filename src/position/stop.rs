@@ -13,7 +13,6 @@ use crate::{
 /// earlier timestamp may still appear.
 const ARRIVAL_SLACK_MILLIS: i64 = 1_000;
 
-/// Where reading stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StopPoint {
     /// At the tip of each shard, when it is first reached.
@@ -63,7 +62,6 @@ impl StopPoint {
         matches!(self, Self::Time(_))
     }
 
-    /// Rejects a bounded read whose start timestamp is not before its stop time.
     pub(crate) fn check_start(&self, start: &Position) -> Result<(), KinesisError> {
         match (self, start) {
             (Self::Time(end), Position::Timestamp(begin)) if begin >= end => {
@@ -77,7 +75,6 @@ impl StopPoint {
 }
 
 impl From<Position> for StopPoint {
-    /// Converts the `stop_at` position to the point at which a bounded read stops.
     fn from(position: Position) -> Self {
         match position {
             // `Horizon` is unreachable here, because `KinesisStream` rejects it as a stop.

@@ -26,7 +26,6 @@ use crate::{
     position::Checkpoint,
 };
 
-/// Returns the identity of a test delivery or subscription on `stream`. The consumer and the owner are both `test`.
 pub(super) fn identity(stream: &str) -> SubscriptionIdentity {
     SubscriptionIdentity { consumer: "test".into(), stream: stream.into(), owner: "test".into() }
 }
@@ -107,7 +106,6 @@ fn spawn_renewer(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
     });
 }
 
-/// A guard that closes the subscription when it is dropped.
 struct CloseOnDrop(Arc<SubscriptionContext>);
 
 impl Drop for CloseOnDrop {

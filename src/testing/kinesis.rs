@@ -35,7 +35,6 @@ use crate::{
     util::{clock, mutex::lock},
 };
 
-/// A fake Kinesis service that serves a fixed script of records and errors, and stores the records that are put to it.
 #[derive(Debug)]
 pub(super) struct ScriptedKinesis {
     shards: BTreeMap<ShardId, Vec<ScriptEntry>>,
@@ -47,7 +46,6 @@ pub(super) struct ScriptedKinesis {
     started_millis: i64,
 }
 
-/// One entry in a shard's script.
 #[derive(Debug)]
 enum ScriptEntry {
     Record(RawRecord),
@@ -88,12 +86,10 @@ impl ScriptedKinesis {
         (Self { shards, subscription, written, started_at, started_millis }, keys)
     }
 
-    /// Sets the subscription to which scripted errors are reported.
     pub(super) fn attach(&self, context: &Arc<SubscriptionContext>) {
         self.subscription.get_or_init(|| Arc::downgrade(context));
     }
 
-    /// Returns the records that were put and that parse as dead letters.
     pub(super) fn dead_letters(&self) -> Vec<DeadLetter> {
         let parse = |(_, entry): &(String, PutEntry)| DeadLetter::parse(&entry.partition_key, entry.data.clone()).ok();
         lock(&self.written).iter().filter_map(parse).collect()
@@ -169,8 +165,6 @@ impl ScriptedKinesis {
         })
     }
 
-    /// Stores a record that was put to `stream` in the fake service, so that the test can read its dead letters.
-    /// Returns a receipt with a generated sequence number.
     fn write(&self, stream: &str, entry: PutEntry) -> PutReceipt {
         let mut written = lock(&self.written);
         written.push((stream.to_owned(), entry));
@@ -180,7 +174,6 @@ impl ScriptedKinesis {
 }
 
 impl ScriptEntry {
-    /// Returns the record in this entry of a test's script, or `None` if the entry is a scripted error.
     fn record(&self) -> Option<&RawRecord> {
         match self {
             Self::Record(record) => Some(record),
@@ -205,7 +198,6 @@ pub(super) fn record_keys<'a>(records: impl IntoIterator<Item = &'a TestRecord>)
     keys
 }
 
-/// Encodes a shard iterator that points at the script entry with this `index`.
 fn iterator_at(index: usize, shard: &ShardId) -> String {
     format!("{index} {shard}")
 }
@@ -247,7 +239,6 @@ impl Service for ScriptedKinesis {
         true
     }
 
-    /// Describes the fake stream of a test subscription, which is always usable, whatever its name.
     fn describe<'a>(&'a self, _stream: &'a str) -> ServiceFuture<'a, StreamSummary> {
         let (created_at, retention) = (Some(self.started_millis), None);
         let arn = "arn:aws:kinesis:us-east-1:000000000000:stream/test".into();
@@ -282,7 +273,6 @@ impl Service for ScriptedKinesis {
         async { Ok(page) }.boxed()
     }
 
-    /// Returns an iterator that encodes the shard and the index of `origin` in the test's script.
     fn get_shard_iterator<'a>(
         &'a self,
         _stream: &'a str,

@@ -157,7 +157,6 @@ impl fmt::Display for CloseReport {
     }
 }
 
-/// Writes the descriptions of the first few `shards`, and the number of the others.
 fn write_first<T>(f: &mut fmt::Formatter<'_>, shards: &[T], describe: impl Fn(&T) -> String) -> fmt::Result {
     const MAX_NAMED: usize = 3;
     shards.iter().take(MAX_NAMED).try_for_each(|shard| write!(f, "; {}", describe(shard)))?;

@@ -39,7 +39,6 @@ use crate::{
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Headers(Option<Arc<[(String, Bytes)]>>);
 
-/// The iterator over borrowed headers.
 type HeaderIter<'a> = iter::Map<slice::Iter<'a, (String, Bytes)>, fn(&'a (String, Bytes)) -> (&'a str, &'a Bytes)>;
 
 impl Headers {
@@ -272,7 +271,6 @@ impl RetainedRecord {
         }
     }
 
-    /// Adds the stream name and the shard id to build the [`Record`] that is delivered.
     pub(crate) fn into_record(self, stream: Arc<str>, shard: ShardId) -> Record {
         let partition_key = self.partition_key().map(Box::from);
         let Self { payload, headers, sequence_number, arrived_at, aggregated, .. } = self;
@@ -280,7 +278,6 @@ impl RetainedRecord {
     }
 }
 
-/// Builds a record's extended sequence number. The sub-sequence number is 0 for a plain record.
 fn extended(number: &SequenceNumber, aggregated: Option<&AggregateInfo>) -> ExtendedSequenceNumber {
     ExtendedSequenceNumber::new(number.clone(), aggregated.map_or(0, |aggregated| aggregated.sub_sequence_number))
 }

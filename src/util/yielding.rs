@@ -43,7 +43,6 @@ pub(crate) struct YieldPoint {
     rule: YieldRule,
 }
 
-/// The rule that decides when a [`YieldPoint`] yields.
 #[derive(Debug)]
 enum YieldRule {
     /// Yield once the loop has run for `MAX_BUSY_TIME`. `due_at` is set when the clock is first read.
@@ -89,9 +88,6 @@ impl YieldPoint {
         };
     }
 
-    /// Reads the clock and applies the yield rule: a loop within one poll yields after `MAX_BUSY_TIME`, and a stream of
-    /// items yields only if its whole task has not yielded for a long time. If a yield is due, resets the state,
-    /// schedules a wakeup and returns `Pending`.
     #[cold]
     fn poll_clock(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let now = Instant::now();

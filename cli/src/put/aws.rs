@@ -130,7 +130,6 @@ fn parse_list(json: &str) -> Option<impl Iterator<Item = &str>> {
     }))
 }
 
-/// Parses one record and emits it, or emits each of its user records if it is an aggregate.
 fn unpack(json: &str, mut emit: impl FnMut(Result<AwsRecord, String>) -> ControlFlow<()>) -> ControlFlow<()> {
     let record = match parse(json) {
         Ok(record) => record,
@@ -146,7 +145,6 @@ fn unpack(json: &str, mut emit: impl FnMut(Result<AwsRecord, String>) -> Control
     })
 }
 
-/// Parses one record in the JSON of the AWS CLI, Lambda or Firehose, and decodes its Base64 data.
 fn parse(json: &str) -> Result<AwsRecord, String> {
     let mut parsed: AwsJsonRecord = serde_json::from_str(json).map_err(|error| {
         format!("not a record in the JSON of the AWS CLI or Lambda: {}", json_record::format_error(&error))

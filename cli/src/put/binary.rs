@@ -23,7 +23,6 @@ const SIGNATURES: [(&[u8], &str, &str); 16] = [
     (b"\xff\xd8\xff", "an image", NO_LINES_REMEDY),
 ];
 
-/// Returns an error message with a remedy if `head` starts with the signature of a known binary format.
 pub(super) fn detect_by_signature(head: &[u8]) -> Option<String> {
     let (description, remedy) = match head {
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => ("compressed with bzip2", "pipe it through `bzip2 -dc`"),

@@ -171,8 +171,6 @@ struct LimitedReader<'a, R> {
 }
 
 impl<R: Read> Read for LimitedReader<'_, R> {
-    /// Reads from the input, and fails once the current JSON value exceeds its size budget, so that a huge value is
-    /// never buffered whole.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.text.read(buffer)?;
         let too_large =

@@ -14,7 +14,6 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// compress that file again.
 const MAX_GZIP_LAYERS: usize = 3;
 
-/// The decompressed and decoded text of an input.
 pub(super) struct Text<'a> {
     pub(super) reader: BufReader<Box<dyn Read + 'a>>,
     /// Whether the input is UTF-16, in which case U+FFFD stands in for each malformed part. Other input is passed
@@ -44,7 +43,6 @@ pub(super) fn decode_text<'a>(bytes: impl Read + 'a, check_signature: bool) -> i
     Ok(Text { reader: BufReader::with_capacity(BUFFER_BYTES, bytes), is_transcoded })
 }
 
-/// Returns an `InvalidData` error with the message `problem`, if it is `Some`.
 pub(super) fn fail_if_some(problem: Option<String>) -> io::Result<()> {
     problem.map_or(Ok(()), |problem| Err(io::Error::new(io::ErrorKind::InvalidData, problem)))
 }

@@ -64,7 +64,6 @@ pub(super) struct InputOptions {
 }
 
 impl InputOptions {
-    /// Returns a usage error if the format conflicts with the key, typing or separator options.
     pub(super) fn check(&self, key: &KeyOptions) -> Result<(), CliError> {
         let problem = match self.format {
             Format::Records if key.is_given() => "--format records has its own keys: leave out the key option",

@@ -3,14 +3,12 @@
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-/// The prefixes that start a comment or a code fence.
 const COMMENT_PREFIXES: [&[u8]; 7] = [b"//", b"#", b"/*", b"--", b"```", b"<!--", b")]}'"];
 
 /// The maximum number of non-JSON lines, such as a warning or HTTP response headers, that are searched for the start of
 /// a JSON document.
 const MAX_PREAMBLE_LINES: usize = 40;
 
-/// How a text is divided into entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
     Lines,
@@ -20,8 +18,6 @@ pub(super) enum Layout {
     Json,
 }
 
-/// Detects whether the input of `put`, which starts with `head`, is to be split into lines or into JSON values.
-///
 /// Fails if a JSON document follows other text, because publishing its lines would publish fragments.
 pub(super) fn detect(head: &[u8]) -> Result<Layout, String> {
     if is_json(head) || has_joined_objects(head) {
@@ -137,12 +133,10 @@ fn is_incomplete_json(text: &[u8]) -> bool {
     matches!(text, [b'[' | b'{', ..]) && serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
 }
 
-/// Returns whether `text` starts with a comment, ignoring leading whitespace.
 pub(super) fn is_comment(text: &[u8]) -> bool {
     COMMENT_PREFIXES.iter().any(|prefix| text.trim_ascii_start().starts_with(prefix))
 }
 
-/// Returns the rest of `head` after any leading whitespace and comments.
 fn after_comments(head: &[u8]) -> &[u8] {
     let mut rest = head.trim_ascii_start();
     while is_comment(rest) {

@@ -30,7 +30,6 @@ const MAX_READ_AHEAD_BYTES: u32 = 16 << 20;
 /// record.
 const RECORD_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The input name and location that a record came from, for error messages.
 #[derive(Debug)]
 pub(super) struct Origin(Arc<str>, Option<InputLocation>);
 
@@ -41,7 +40,6 @@ impl fmt::Display for Origin {
     }
 }
 
-/// One entry of the input: a record to publish, or the reason why the entry is invalid.
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) origin: Origin,
@@ -102,7 +100,6 @@ impl Reader {
     }
 }
 
-/// Returns the size of the record's key, payload and headers in bytes, counting 8 bytes of overhead per header.
 fn record_size(record: &Outgoing) -> usize {
     let headers: usize = record.headers().map(|(name, value)| 8 + name.len() + value.len()).sum();
     record.partition_key().len() + record.payload().len() + headers

@@ -26,7 +26,6 @@ pub(super) struct KeyOptions {
     fixed: Option<String>,
 }
 
-/// Parses the value of `--key-delimiter`, in which `\t` stands for a tab.
 fn delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("a delimiter cannot be empty") } else { Ok(text.replace("\\t", "\t")) }
 }
@@ -50,7 +49,6 @@ pub(super) enum Entry {
         /// Whether the format was auto-detected instead of set with `--format records`.
         is_guessed: bool,
     },
-    /// A record from the JSON of the AWS CLI or Lambda.
     Aws(AwsRecord),
     /// A CSV row as JSON, with the value of its key column.
     Row {
@@ -61,7 +59,6 @@ pub(super) enum Entry {
 }
 
 impl Entry {
-    /// Returns whether the entry's text has U+FFFD.
     pub(super) fn has_replacement_character(&self) -> bool {
         let text = match self {
             Self::Text(text) | Self::TailRecord { text, .. } => text,
@@ -92,7 +89,6 @@ pub(super) struct RecordBuilder {
     key: KeyOptions,
     /// The headers from `--header`, which are appended after each record's own headers.
     headers: Vec<(String, String)>,
-    /// How many consecutive records share a random key.
     records_per_key: u32,
     /// The current random key, and how many more records will use it.
     current_key: (u128, u32),
@@ -101,8 +97,8 @@ pub(super) struct RecordBuilder {
 }
 
 impl RecordBuilder {
-    /// Creates the builder that turns the entries of `put` into records. If `is_aggregated` is set, consecutive records
-    /// share a random key, because only records with the same key can share an aggregate.
+    /// If `is_aggregated` is set, consecutive records share a random key, because only records with the same key can
+    /// share an aggregate.
     pub(super) fn new(key: KeyOptions, headers: Vec<(String, String)>, is_aggregated: bool) -> Self {
         Self {
             key,
@@ -113,7 +109,6 @@ impl RecordBuilder {
         }
     }
 
-    /// Builds the record for `entry`, and appends the `--header` values. Returns the reason if the entry is invalid.
     pub(super) fn build(&mut self, entry: Entry) -> Result<Outgoing, String> {
         let record = match entry {
             Entry::Text(text) => match &self.key.delimiter {
@@ -136,8 +131,6 @@ impl RecordBuilder {
         Ok(self.headers.iter().fold(record, |record, (name, value)| record.header(name, value.clone())))
     }
 
-    /// Builds a record for `payload`. Its partition key is the `--key-field` of the JSON payload, the fixed `--key`, or
-    /// a random key.
     fn build_from_payload(&mut self, payload: Vec<u8>) -> Result<Outgoing, String> {
         let key = match (&self.key.field, &self.key.fixed) {
             (Some(name), _) => {

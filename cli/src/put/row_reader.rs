@@ -174,8 +174,6 @@ impl Scanner {
 }
 
 impl<R: BufRead> Read for CsvRowReader<R> {
-    /// Passes validated CSV on to the parser, at most one row per call, so that the line number of the parser's current
-    /// row is known.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.row.fill_buf()?.is_empty() {
             self.row = Cursor::new(self.next_row()?);

@@ -27,11 +27,8 @@ const SAMPLE_ROWS: usize = 100;
 /// The maximum size of the header. The record of each row repeats it.
 const MAX_HEADER_BYTES: usize = 1 << 20;
 
-/// The maximum number of column names in an error message.
 const MAX_LISTED_COLUMNS: usize = 30;
 
-/// Parses the value of `--separator` for CSV: one ASCII character other than a quote or a line break, or `\t` or `tab`
-/// for a tab.
 pub(super) fn parse_separator(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
         b"\\t" | b"tab" => Ok(b'\t'),
@@ -101,7 +98,6 @@ fn next_row(reader: &mut Reader<impl Read>, row: &mut ByteRecord) -> io::Result<
     }
 }
 
-/// Returns the number of fields in the row, not counting trailing empty fields.
 fn used_width(row: &ByteRecord) -> usize {
     row.len() - row.iter().rev().take_while(|field| field.is_empty()).count()
 }
@@ -133,11 +129,9 @@ fn guess_separator(head: &[u8]) -> u8 {
 /// The columns that the CSV header defines, with the state for converting rows to JSON.
 struct Columns {
     names: Vec<String>,
-    /// The index of the column that holds the partition key.
     key_column: Option<usize>,
     /// The kinds of values seen in each column. `None` for a column whose values always stay strings.
     kinds: Vec<Option<ColumnKinds>>,
-    /// Whether the warning about a fully quoted row has been printed.
     has_warned_of_quotes: bool,
 }
 
@@ -249,7 +243,6 @@ impl Columns {
     }
 }
 
-/// Returns the fields as text. Fails if the row exceeds a limit, or is not UTF-8.
 fn decode_fields(row: &ByteRecord) -> Result<Vec<&str>, String> {
     if row.len() > MAX_FIELDS {
         return Err(format!("it has more than {MAX_FIELDS} fields: check --separator, or remove the empty columns"));

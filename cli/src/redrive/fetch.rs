@@ -23,7 +23,6 @@ const SHARD_READ_BYTES_PER_SECOND: u32 = 2 << 20;
 /// A fetch fails after this many failed calls, like an SDK call. Throttled reads do not count.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// The record that a dead letter refers to, or the reason why it is unavailable.
 pub(super) enum FetchOutcome {
     Record(Outgoing),
     /// The stream exists, but no longer has the record.
@@ -51,8 +50,6 @@ impl<'a> Fetcher<'a> {
         fetched.with_context(|| format!("cannot fetch the record of the letter from {}", wanted.stream()))
     }
 
-    /// Fetches the original record of a dead letter that has no payload. Waits for the previous fetch and its delay
-    /// first, and sets the delay for the next fetch, because the shard's consumers need the read quota too.
     async fn fetch_rate_limited(&self, wanted: &Record) -> Result<FetchOutcome> {
         let mut next_read = self.next_read.lock().await;
         sleep_until(*next_read).await;
@@ -62,9 +59,6 @@ impl<'a> Fetcher<'a> {
         Ok(fetched)
     }
 
-    /// Reads the record `wanted`, whose dead letter has no payload, from its source stream without rate limiting.
-    /// Otherwise determines why it is unavailable: the stream does not exist in this account and region, the stream was
-    /// created after the record arrived, or the record has expired.
     async fn fetch_now(&self, wanted: &Record) -> Result<FetchOutcome> {
         let client = StreamClient::new(self.access.client().await?, wanted.stream().to_owned());
         let description = match client.describe().await {

@@ -19,7 +19,6 @@ const LINGER: Duration = Duration::from_millis(2);
 /// flight, so with few keys every record would wait out the linger and still not fill a request.
 const MAX_EAGER_FLUSH_RECORDS: usize = 4;
 
-/// Publishes redriven records through one batching sink per target stream.
 pub(super) struct RedrivePublisher {
     publisher: Publisher,
     sinks: Mutex<HashMap<String, PublishSink>>,
@@ -30,7 +29,6 @@ pub(super) struct RedrivePublisher {
 }
 
 impl RedrivePublisher {
-    /// Creates the publisher for redriven records. Its batching sink for each target stream is created on first use.
     pub(super) fn new(publisher: Publisher) -> Self {
         Self {
             publisher,
@@ -55,7 +53,6 @@ impl RedrivePublisher {
         self.publisher.publish(stream, record).await.map(drop)
     }
 
-    /// Publishes a record through `sink`, skipping the linger if few records are in flight.
     async fn send(&self, sink: &PublishSink, record: Outgoing) -> Result<(), PublishError> {
         let should_flush = self.in_flight.fetch_add(1, Relaxed) < MAX_EAGER_FLUSH_RECORDS;
         // Poll the flush only once, which ends the linger. Awaiting it would also wait for the records of other keys.
@@ -69,7 +66,6 @@ impl RedrivePublisher {
         sent.map(drop)
     }
 
-    /// Returns the cached sink for `stream`, creating it on first use.
     fn sink(&self, stream: &str) -> Result<PublishSink, KinesisError> {
         let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(sink) = sinks.get(stream) {

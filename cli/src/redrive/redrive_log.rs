@@ -77,7 +77,6 @@ pub(super) enum RedriveStatus {
 }
 
 impl RedriveStatus {
-    /// Returns the word that stands for this status in the redrive log file.
     fn as_str(self) -> &'static str {
         match self {
             Self::Sending => "sending",
@@ -97,12 +96,10 @@ pub(super) struct RedriveLog {
     /// The statuses that were loaded from the file.
     earlier_runs: HashMap<RedriveId, RedriveStatus>,
     has_earlier_dismissals: bool,
-    /// The ids that this run has claimed.
     this_run: HashSet<RedriveId>,
     has_dismissed: bool,
 }
 
-/// Returns the default log path for a dead letter stream, under `$XDG_STATE_HOME` or `~/.local/state`.
 pub(super) fn default_path(stream: &str) -> Result<PathBuf, CliError> {
     let named = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
     let folder = named.or_else(|| Some(env::home_dir()?.join(".local").join("state")));
@@ -164,12 +161,10 @@ impl RedriveLog {
         open().with_context(|| error_context(path))
     }
 
-    /// Returns whether no earlier run has published the record.
     pub(super) fn needs_publish(&self, id: RedriveId) -> bool {
         self.earlier_runs.get(&id) != Some(&RedriveStatus::Published)
     }
 
-    /// Returns whether an earlier run has dismissed the letter.
     pub(super) fn was_dismissed(&self, id: impl FnOnce() -> RedriveId) -> bool {
         // The id is a digest of the whole payload, and most logs have no dismissal.
         self.has_earlier_dismissals && self.earlier_runs.get(&id()) == Some(&RedriveStatus::Dismissed)
@@ -201,7 +196,6 @@ impl RedriveLog {
         append().with_context(|| error_context(&self.path))
     }
 
-    /// Syncs the log to disk and closes it.
     pub(super) fn close(self) -> Result<()> {
         self.file.as_ref().map_or(Ok(()), File::sync_all).with_context(|| error_context(&self.path))
     }
@@ -236,8 +230,6 @@ fn parse(mut file: impl BufRead) -> Result<(HashMap<RedriveId, RedriveStatus>, u
     Ok((statuses, length))
 }
 
-/// Parses a line of the redrive log: a status word and a record id of 32 hex digits. Returns `None` if the line is
-/// damaged.
 fn parse_line(line: &str) -> Option<(RedriveId, RedriveStatus)> {
     let (word, id) = line.split_once(' ').filter(|(_, id)| id.len() == 32)?;
     let status =

@@ -20,7 +20,6 @@ use crate::{cli_error, log, stream_client::StreamInfo};
 /// A string that occurs in dead letters of every format.
 const DEAD_LETTER_MARKER: &str = "kinesis-dead-letter";
 
-/// How many commands of `--transform` run at once.
 const MAX_CONCURRENT_COMMANDS: usize = 8;
 
 /// For how many letters a dry run shows the effect of `--transform`.
@@ -53,8 +52,7 @@ struct RunState {
 }
 
 impl<'a> RedriveRun<'a> {
-    /// Creates the state of one `redrive` invocation on the dead-letter stream `stream`. `publisher` is `None` in a dry
-    /// run. With `--limit 0`, the run starts out stopped.
+    /// `publisher` is `None` in a dry run. With `--limit 0`, the run starts out stopped.
     pub(super) fn new(
         options: &'a RedriveOptions,
         stream: StreamInfo,
@@ -104,7 +102,6 @@ impl<'a> RedriveRun<'a> {
         self.is_stopped.send_replace(true);
     }
 
-    /// Closes the redrive log. Returns the statistics, and the run's first failure, if any.
     pub(super) fn finish(self) -> (RedriveStats, Result<()>) {
         let RunState { log, stats, failure, .. } = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
         (stats, failure.map_or(Ok(()), Err).and(log.close()))

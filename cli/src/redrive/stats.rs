@@ -26,7 +26,6 @@ use crate::{
 /// reason.
 const MAX_SHOWN_REASONS: usize = 16;
 
-/// The maximum number of consumers that [`RedriveStats::warn_if_no_consumer_matches`] lists.
 const MAX_LISTED_CONSUMERS: usize = 20;
 
 #[derive(Debug)]
@@ -144,7 +143,6 @@ fn conclusion(total: LetterCounts, log_path: Option<&PathBuf>, is_dismissal: boo
 }
 
 impl RedriveStats {
-    /// Creates the empty statistics of a redrive. `rejects` carries the `--show-errors` limit.
     pub(super) fn new(rejects: Rejects) -> Self {
         Self {
             selected: BTreeMap::new(),
@@ -162,7 +160,6 @@ impl RedriveStats {
         self.selected.entry((letter.record().stream().to_owned(), letter.reason().to_owned())).or_default()
     }
 
-    /// Returns whether no record has been counted.
     pub(super) fn is_empty(&self) -> bool {
         self.selected.is_empty() && self.not_selected + self.other_records + self.rejects.count == 0
     }
@@ -202,7 +199,6 @@ impl RedriveStats {
         Err(CliError::CheckFailed(problem))
     }
 
-    /// Fails if any dead letter could not be parsed or published.
     pub(super) fn check_no_rejects(&self) -> Result<(), CliError> {
         if self.rejects.count == 0 {
             return Ok(());
@@ -254,8 +250,6 @@ impl RedriveStats {
         output::print_line(&conclusion(total, log_path, is_dismissal))
     }
 
-    /// Prints the notes of a redrive on stderr: rejects that were not listed, records that are not dead letters,
-    /// letters without payload, and records that an earlier run may already have published.
     fn print_warnings(&self) {
         self.rejects.finish();
         if self.other_records > 0 {

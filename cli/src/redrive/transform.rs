@@ -13,7 +13,6 @@ use tokio::{
 
 use crate::{json_record::BytesField, output, stream_client::MAX_RECORD_BYTES};
 
-/// How long the command may take for one payload.
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How much of the command's standard error is quoted if it fails, in bytes.
@@ -103,7 +102,6 @@ async fn read_payload(stdout: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     Ok(payload)
 }
 
-/// Returns the start of the command's standard error.
 async fn read_errors(mut stderr: impl AsyncRead + Unpin) -> io::Result<String> {
     let mut start = Vec::new();
     (&mut stderr).take(MAX_QUOTED_BYTES).read_to_end(&mut start).await?;
@@ -121,7 +119,6 @@ struct Preview<'a> {
     letter: &'a str,
 }
 
-/// Prints the payload of the dead letter at `location`, before and after the command.
 pub(super) fn print_preview(location: &str, before: &[u8], after: &[u8], json: bool) -> io::Result<()> {
     if json {
         let preview =

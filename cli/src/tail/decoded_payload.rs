@@ -17,14 +17,12 @@ pub(super) enum DecodedPayload {
     Events(Vec<LogEvent>),
     /// The payload starts like compressed data, but decompression failed with this error.
     Malformed(String),
-    /// A Glue Schema Registry record.
     Glue(GlueRecord),
     /// The payload has a Glue Schema Registry header, but decompressing its body failed with this error.
     MalformedGlue(String),
 }
 
 impl DecodedPayload {
-    /// Detects the payload's format from its first bytes, and decodes it.
     pub(super) fn decode(stored: &Bytes) -> Self {
         // A lot of binary data starts with the bytes 3 and 0 like a Glue header, so also require the UUID variant bits
         // in the schema version id.

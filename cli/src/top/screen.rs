@@ -28,12 +28,10 @@ use crate::{
 const WARNING_LAG: Duration = Duration::from_mins(5);
 const CRITICAL_LAG: Duration = Duration::from_mins(15);
 
-/// The maximum number of instances on the screen.
 const MAX_SHOWN_INSTANCES: usize = 8;
 
 const HELP: &str = " q quit   s sort   e ended shards   ↑↓ scroll ";
 
-/// The sort order of the shard table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SortOrder {
     Lag,
@@ -56,7 +54,6 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    /// Creates the state of the `top` screen before its first refresh, sorted by lag and with ended shards hidden.
     pub(super) fn new(stream: &str, consumer: &str) -> Self {
         Self {
             stream: escape::line(stream),
@@ -70,7 +67,6 @@ impl Screen {
         }
     }
 
-    /// Applies the result of a refresh. If the refresh failed, keeps the previous rows and shows the error.
     pub(super) fn update(&mut self, update: ScreenUpdate) {
         match update {
             Ok(rows) => (self.rows, self.has_data, self.error) = (rows, true, None),
@@ -78,8 +74,7 @@ impl Screen {
         }
     }
 
-    /// Applies a key action to the `top` screen: scrolls, changes the sort order, or toggles the ended shards. The
-    /// event loop handles `Quit` itself.
+    /// The event loop handles `Quit` itself.
     pub(super) fn apply(&mut self, action: KeyAction) {
         match action {
             KeyAction::Quit => {}
@@ -98,7 +93,6 @@ impl Screen {
         }
     }
 
-    /// Returns the rows of the shard table in the selected order, without ended shards unless they are toggled on.
     fn visible_rows(&self) -> Vec<&(ShardRow, Rates)> {
         let mut rows: Vec<_> =
             self.rows.iter().filter(|(row, _)| self.shows_ended || row.state != State::Ended).collect();
@@ -110,8 +104,6 @@ impl Screen {
         rows
     }
 
-    /// Draws the whole `top` screen: the title, the instances, the shard table, and a footer with the key help or the
-    /// error of the last refresh.
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let instances = self.instances();
         let height = u16::try_from(instances.len().clamp(1, MAX_SHOWN_INSTANCES)).unwrap_or(1) + 2;
@@ -137,8 +129,6 @@ impl Screen {
         frame.render_widget(foot_line, foot);
     }
 
-    /// Builds the title line with the stream, the consumer, the shard count and the largest lag. Uses a short form if
-    /// the line exceeds `width`.
     fn title(&self, width: u16) -> Line<'_> {
         let stream = Span::from(format!(" {} ", self.stream)).bold().reversed();
         if !self.has_data {
@@ -174,7 +164,6 @@ impl Screen {
         instances
     }
 
-    /// Draws the shard table of `top` from the scroll offset on, with as many columns as fit into `area`.
     fn draw_shards(&self, frame: &mut Frame<'_>, area: Rect) {
         let shown = self.visible_rows();
         let max_width = |text: fn(&ShardRow) -> String| {
@@ -202,8 +191,7 @@ impl Screen {
     }
 }
 
-/// Draws the panel of `top` that lists the consumer's instances. `instances` maps each lease owner to its number of
-/// shards and its largest lag.
+/// `instances` maps each lease owner to its number of shards and its largest lag.
 fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (usize, Option<Duration>)>) {
     let block = Block::bordered().title(format!(" Instances: {} ", instances.len()));
     if instances.is_empty() {
@@ -219,7 +207,6 @@ fn draw_instances(frame: &mut Frame<'_>, area: Rect, instances: BTreeMap<&str, (
     frame.render_widget(Table::new(instances.into_iter().map(row), widths).block(block), area);
 }
 
-/// Renders one cell in the shard table of `top`. A missing value shows as `-`.
 fn cell(column: Column, row: &ShardRow, rates: &Rates) -> Cell<'static> {
     let text = |text: Option<String>| Cell::from(text.unwrap_or_else(|| "-".to_owned()));
     match column {
@@ -245,8 +232,6 @@ fn cell(column: Column, row: &ShardRow, rates: &Rates) -> Cell<'static> {
     }
 }
 
-/// Returns the style in which `top` shows a lag: green, yellow from `WARNING_LAG`, or bold red from `CRITICAL_LAG`. An
-/// unknown lag is not styled.
 fn lag_style(lag: Option<Duration>) -> Style {
     match lag {
         None => Style::new(),

@@ -24,7 +24,6 @@ use crate::{
     stream_client::{LagByShard, LagSearches, StreamClient, StreamInfo},
 };
 
-/// How often the shards are listed.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of reads per shard in one lag measurement. The next measurement resumes the search.
@@ -53,8 +52,7 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Creates the watcher that polls leases and lag for `top`. Reads the stream and the lease table once, to fail
-    /// early if either is unusable.
+    /// Reads the stream and the lease table once, to fail early if either is unusable.
     pub(super) async fn new(access: &Access, lag_interval: Duration) -> Result<Self> {
         let (stream, consumer) = (access.stream().await?, access.consumer().await?);
         let (description, shards, _) = try_join!(stream.describe(), stream.shards(), consumer.leases())?;
@@ -75,8 +73,6 @@ impl Watcher {
         })
     }
 
-    /// Every `period`, reads the consumer's leases (and its lag, if that is due) and sends the rows or the error to the
-    /// `top` screen, until the receiver is dropped.
     pub(super) async fn run(mut self, period: Duration, updates: mpsc::Sender<ScreenUpdate>) {
         let mut ticks = interval(period.max(Duration::from_millis(100)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,8 +85,6 @@ impl Watcher {
         }
     }
 
-    /// Reads the leases, and returns each shard's row and rates. Also lists the shards and measures lag and traffic, if
-    /// their intervals have elapsed.
     async fn refresh(&mut self) -> Result<Vec<(ShardRow, Rates)>> {
         if self.listed_at.elapsed() >= LIST_INTERVAL {
             self.shards = self.stream.shards().await?;

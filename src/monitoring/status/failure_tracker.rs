@@ -22,7 +22,6 @@ use crate::{
     monitoring::status::stats::{ErrorCounts, OngoingFailure},
 };
 
-/// Tracks a subscription's ongoing failures and error counts, and escalates persistent failures to `Lasting` errors.
 #[derive(Debug)]
 pub(crate) struct FailureTracker {
     /// The subscription's `patience`: the time until the first `Lasting` error, and between later `Lasting` errors.
@@ -38,7 +37,6 @@ struct FailingWork {
     since: Instant,
     /// The time of the first failure in this streak that may need an operator.
     needs_operator_since: Option<Instant>,
-    /// The time at which the failure was last escalated to a `Lasting` error.
     escalated_at: Option<Instant>,
     last_error: KinesisError,
 }
@@ -64,7 +62,6 @@ impl FailureTracker {
         error
     }
 
-    /// Counts an error by its class.
     pub(crate) fn count_error(&mut self, error: &KinesisError) {
         let count = match error.class() {
             ErrorClass::Transient => &mut self.error_counts.transient,
@@ -112,7 +109,6 @@ impl FailureTracker {
         self.ongoing.insert(SubscriptionWork::ReadShardWithBadRow, ongoing);
     }
 
-    /// Clears the ongoing failure of `work` after a successful call.
     pub(crate) fn on_success(&mut self, work: SubscriptionWork) {
         self.ongoing.remove(&work);
     }
@@ -122,8 +118,6 @@ impl FailureTracker {
         self.ongoing.get(&work).map(|ongoing| &ongoing.last_error)
     }
 
-    /// Returns one entry for each kind of work that is currently failing, such as listing shards or writing leases. The
-    /// statistics report these entries as `failing`.
     pub(crate) fn ongoing(&self, now: Instant) -> Vec<OngoingFailure> {
         let ongoing = self.ongoing.values();
         let failing = |ongoing: &FailingWork| OngoingFailure {
@@ -134,7 +128,6 @@ impl FailureTracker {
         ongoing.map(failing).collect()
     }
 
-    /// Returns the number of errors so far, by class.
     pub(crate) fn error_counts(&self) -> ErrorCounts {
         self.error_counts
     }
@@ -160,8 +153,6 @@ impl OngoingFailure {
 }
 
 impl KinesisError {
-    /// Wraps a `Store`, `List`, `Read` or `DeadLetter` error in a `Lasting` error, for a failure that has persisted for
-    /// `duration`. Returns any other error unchanged.
     fn into_lasting(self, duration: Duration) -> Self {
         let (Self::Store { stream, .. }
         | Self::List { stream, .. }

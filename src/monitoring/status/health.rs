@@ -107,7 +107,6 @@ impl HealthLimits {
         self
     }
 
-    /// Returns whether these limits allow a larger lag than the default limits do.
     fn allows_extra_lag(&self) -> bool {
         self.behind.max(self.work_lag.unwrap_or(self.unsettled)) > Self::default().behind
     }
@@ -284,8 +283,8 @@ impl SubscriptionStats {
         self.shards.iter().filter(|shard| !shard.paused)
     }
 
-    /// Returns the stall that the health status reports under `limits`, if any. Checks in order of priority for failing
-    /// work, a failing sink, reads without a response, unsettled records, crash loops and unowned shards.
+    /// Checks in order of priority for failing work, a failing sink, reads without a response, unsettled records, crash
+    /// loops and unowned shards.
     fn find_stall(&self, limits: &HealthLimits) -> Option<Stall> {
         let failing = self.failing.iter().max_by_key(|failure| failure.lasted);
         if let Some(failure) = failing.filter(|failure| failure.lasted > limits.failing) {

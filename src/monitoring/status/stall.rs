@@ -16,7 +16,6 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Advice on the possible causes of an [`OutageKind::Inferred`] outage, and how to fix each.
 pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
@@ -117,7 +116,6 @@ pub(crate) struct WatchedRecord {
     pub(crate) failure: Option<LastFailure>,
 }
 
-/// A record's last failure, and whether the record keeps failing.
 #[derive(Clone, Debug)]
 pub(crate) struct LastFailure {
     pub(crate) reason: NackReason,
@@ -132,7 +130,6 @@ pub(crate) struct LastFailure {
 }
 
 impl LastFailure {
-    /// Creates a failure that has not repeated, and that did not affect a whole batch.
     pub(crate) fn single(reason: NackReason) -> Self {
         Self { reason, repeated_for: None, is_in_batch: false, is_postponed: false }
     }
@@ -241,17 +238,14 @@ impl StallAssessment {
         (self.action, is_stalled, is_stalled && self.keeps_failing(), self.stalled_for)
     }
 
-    /// Returns whether the record has failed repeatedly.
     pub(crate) fn keeps_failing(&self) -> bool {
         self.record.failure.as_ref().is_some_and(|failure| failure.repeated_for.is_some())
     }
 
-    /// Returns the redacted reason for the record's last failure, for a log or a status page.
     pub(crate) fn failure_reason(&self) -> Option<String> {
         self.record.failure.as_ref().map(|failure| failure.reason.redacted())
     }
 
-    /// Returns a description of why the record is waiting, followed by its last failure, if any.
     pub(crate) fn cause(&self) -> String {
         format!("{self}{}", self.last_failure_suffix())
     }
@@ -275,8 +269,6 @@ impl StallAssessment {
         KinesisError::invalid("pipeline", problem + &self.last_failure_suffix())
     }
 
-    /// Returns a sentence with the record's last failure to append to a message, or an empty string if the record has
-    /// not failed.
     fn last_failure_suffix(&self) -> String {
         self.failure_reason().map(|reason| format!(". The last failure: {reason:?}")).unwrap_or_default()
     }

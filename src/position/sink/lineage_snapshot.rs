@@ -59,7 +59,6 @@ pub(crate) struct LineageSnapshot {
     pub(crate) start: ResolvedStart,
     /// When the stream was created, in Unix milliseconds.
     pub(crate) stream_created: Option<i64>,
-    /// Whether `adopt_checkpoints` is set.
     pub(crate) adopts_checkpoints: bool,
     /// Whether the sink is built in, and so also stores where each shard started and whether it has ended.
     pub(crate) is_built_in_sink: bool,
@@ -80,7 +79,6 @@ pub(crate) struct SinkResponses {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NeedsSinkRead(pub(crate) ShardId);
 
-/// The result of checking a shard's ancestors against the sink.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AncestorReport {
     /// See [`ShardStartContext::lineage_start`].
@@ -99,7 +97,6 @@ struct AncestorStatus {
 }
 
 impl LineageSnapshot {
-    /// Returns the snapshot of `shard`, or an empty snapshot if the shard is unknown.
     pub(crate) fn shard(&self, shard: &ShardId) -> &ShardSnapshot {
         self.shards.get(shard).unwrap_or(&UNKNOWN_SHARD)
     }
@@ -201,8 +198,6 @@ impl LineageSnapshot {
         Ok(AncestorReport { lineage_start, ..walk.report })
     }
 
-    /// Combines the lease row's state for `shard` with the sink's. Fails if the sink has not been queried for the
-    /// shard.
     fn progress_sources<'a>(
         &'a self,
         shard: &ShardId,

@@ -12,7 +12,6 @@ use crate::{
     },
 };
 
-/// Where a shard opens, and why.
 #[derive(Debug)]
 pub(crate) struct OpeningDecision<'a> {
     pub(crate) sources: ProgressSources<'a>,
@@ -28,7 +27,6 @@ pub(crate) struct ResumeLeaseUpdate {
     pub(crate) checkpoint: Option<Checkpoint>,
     /// Whether the row holds a checkpoint that this sink has never reached.
     pub(crate) is_row_foreign: bool,
-    /// The stamp of the sink's position.
     pub(crate) stamp: PositionOrder,
     /// The shard's last reposition, unless the sink has a newer position.
     pub(crate) reposition: Option<RepositionMark>,
@@ -68,8 +66,6 @@ impl<'a> OpeningDecision<'a> {
         starts_over && !self.start.is_end()
     }
 
-    /// Returns the time at which the shard opens, if it opens at a time, and otherwise the consumer's recorded start
-    /// time.
     fn started_at(&self) -> Option<i64> {
         self.start.time().or(self.sources.started_at())
     }

@@ -27,7 +27,6 @@ pub(crate) struct ShardStartContext {
     pub(crate) initial_kind: InitialKind,
     /// Whether a later run could choose another initial position, so that the lease row has to keep this one.
     pub(crate) must_store_start: bool,
-    /// Whether `adopt_checkpoints` is set.
     pub(crate) adopts_checkpoints: bool,
     /// Whether a descendant's checkpoint shows progress. The consumer has then finished this shard before, regardless
     /// of the shard's own row.
@@ -113,7 +112,6 @@ impl<'a> ProgressSources<'a> {
         }
     }
 
-    /// Returns the consumer's start time from the lease row or else from the sink, if either has stored it.
     pub(crate) fn started_at(self) -> Option<i64> {
         self.marks.started_at.or(self.sink.started_at)
     }
