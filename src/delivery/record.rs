@@ -414,8 +414,8 @@ impl<T> Delivery<T> {
     ///
     /// This does not count as an attempt, so an outage creates no dead letters. This method does not require a runtime.
     ///
-    /// The whole subscription then pauses delivery and keeps its leases. It delivers one record at a time as a probe,
-    /// with a jittered backoff that doubles from 0.1 s to at most 4 s. The first acknowledgement ends the outage.
+    /// The whole subscription then pauses delivery and keeps its leases. It delivers only probes, with a jittered
+    /// backoff that doubles from 0.1 s to at most 4 s. The outage ends when the function that failed succeeds again.
     /// [`health`](crate::stats::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
     ///
     /// If your handler cannot distinguish an outage from a poison record, nack the record. The library then

@@ -736,7 +736,7 @@ impl KinesisStream {
     /// - **Throughput:** 2 MiB per second per shard for this consumer alone. Polling consumers share 2 MiB and five
     ///   reads per second.
     /// - **Cost:** each consumer is billed per shard-hour and per GiB
-    ///   ([pricing](https://aws.amazon.com/kinesis/data-streams/pricing/)). A stream has at most 20 consumers.
+    ///   ([pricing](https://aws.amazon.com/kinesis/data-streams/pricing/)). A stream has 20 consumers by default.
     ///
     /// Ordering, leases, checkpoints, resharding and backpressure work as they do with polling. Polling and fan-out
     /// instances can share one consumer name and its leases, so a deploy can change this setting one instance at a

@@ -369,7 +369,7 @@ impl<T> Batch<T> {
     /// [`commit`](Self::commit) does. `reason` receives each delivery and its index in the batch. Use this when a retry
     /// would not help the records that failed. If it would help some of them, settle the deliveries individually.
     ///
-    /// A rejected record holds the checkpoint of its shard back until its dead letter is written or its error yielded.
+    /// A rejected record holds the checkpoint of its shard back until its dead letter is written.
     /// If it precedes other records of its shard, the result is therefore [`Commit::Deferred`].
     ///
     /// ```

@@ -187,7 +187,7 @@ impl SubscriptionContext {
         log_once!(
             self.no_position => warn, %shard,
             "a batch without a position was acknowledged: its rows are lost unless they were written, and a \
-             restart repeats them. Use `process(..).in_order()` (logged once)"
+             restart repeats them. Write the batches with `process` (logged once)"
         );
     }
 
