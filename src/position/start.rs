@@ -81,8 +81,8 @@ impl ResolvedStart {
     /// The start for a stream that was deleted and recreated (H7).
     pub(crate) const RECREATED: Self = Self { time: StartTime::Recreated, record: None };
 
-    /// Resolves where a consumer's shards start for `position`. With a record position, all other shards start at the
-    /// tip.
+    /// Resolves where a consumer's shards start for `position`. With a record position, all other shards start at their
+    /// oldest record, as they do by default.
     ///
     /// `is_ago` is whether a timestamp was derived from `ago`. `tip` is the timestamp that represents the tip.
     pub(crate) fn new(position: Position, is_ago: bool, tip: i64) -> Self {
@@ -91,8 +91,8 @@ impl ResolvedStart {
             Position::Timestamp(millis) if is_ago => (StartTime::Relative(millis), None),
             Position::Timestamp(millis) => (StartTime::Fixed(millis), None),
             Position::Latest => (StartTime::Tip(tip), None),
-            Position::Sequence(shard, from) => (StartTime::Tip(tip), Some((shard, Origin::At(from)))),
-            Position::After(shard, number) => (StartTime::Tip(tip), Some((shard, Origin::After(number)))),
+            Position::Sequence(shard, from) => (StartTime::Fixed(0), Some((shard, Origin::At(from)))),
+            Position::After(shard, number) => (StartTime::Fixed(0), Some((shard, Origin::After(number)))),
         };
         Self { time, record }
     }
@@ -111,7 +111,7 @@ impl ResolvedStart {
     /// first start (R5).
     pub(crate) fn relative_time(&self) -> Option<i64> {
         match self.time {
-            StartTime::Tip(time) | StartTime::Relative(time) if self.record.is_none() => Some(time),
+            StartTime::Tip(time) | StartTime::Relative(time) => Some(time),
             _ => None,
         }
     }
@@ -153,24 +153,22 @@ impl ResolvedStart {
         }
     }
 
-    /// Returns whether a later instance with the same settings could choose a later first position for this shard. The
+    /// Returns whether a later instance with the same settings could choose a later first position for a shard. The
     /// position must then be stored in the lease row, even if this instance has no capacity to read the shard.
-    pub(crate) fn must_be_stored(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
-        self.time == StartTime::Recreated || self.is_relative(shard, ancestry)
+    pub(crate) fn must_be_stored(&self, ancestry: Ancestry) -> bool {
+        self.time == StartTime::Recreated || self.is_relative(ancestry)
     }
 
-    /// Returns whether the position at which the shard opens without a checkpoint depends on the time of the current
+    /// Returns whether the position at which a shard opens without a checkpoint depends on the time of the current
     /// start. That holds for `ago`, and for `latest` if the consumer has read none of the shard's parents
     /// (`Ancestry::NoParentRead`).
-    pub(crate) fn is_relative(&self, shard: &ShardId, ancestry: Ancestry) -> bool {
-        let is_relative =
-            matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::NoParentRead));
-        is_relative && self.named_shard() != Some(shard)
+    pub(crate) fn is_relative(&self, ancestry: Ancestry) -> bool {
+        matches!((self.time, ancestry), (StartTime::Relative(_), _) | (StartTime::Tip(_), Ancestry::NoParentRead))
     }
 
-    /// Returns whether `shard` can be skipped if it is closed, because it then has no records after this start (H5).
-    pub(crate) fn skips_if_closed(&self, shard: &ShardId) -> bool {
-        matches!(self.time, StartTime::Tip(_)) && self.named_shard() != Some(shard)
+    /// Returns whether a shard can be skipped if it is closed, because it then has no records after this start (H5).
+    pub(crate) fn skips_if_closed(&self) -> bool {
+        matches!(self.time, StartTime::Tip(_))
     }
 
     /// Returns the positions that move a consumer to this start regardless of its progress, parents first (R6, A6). A
@@ -182,7 +180,7 @@ impl ResolvedStart {
         let mut repositioned = BTreeSet::new();
         let mut position = |shard: StreamShard<'a>| {
             let position = match self.named_shard() {
-                None if shard.is_closed && self.skips_if_closed(shard.id) => Checkpoint::ShardEnd.into(),
+                None if shard.is_closed && self.skips_if_closed() => Checkpoint::ShardEnd.into(),
                 Some(named) if named != shard.id => {
                     shard.parents.iter().find(|parent| repositioned.contains(parent))?;
                     Checkpoint::Since(0).into()
@@ -241,7 +239,7 @@ mod tests {
             ("latest", ["9/Latest", "0", "0"], [true, false, false], true),
             ("late", ["9", "9", "0"], [true; 3], false),
             ("record", ["at 7", "at 7", "at 7"], [false; 3], false),
-            ("elsewhere", ["9/Latest", "0", "0"], [true, false, false], true),
+            ("elsewhere", ["0", "0", "0"], [false; 3], false),
             ("recreated", ["0", "0", "0"], [true; 3], false),
             ("restarted", ["3", "3", "0"], [true; 3], false),
             ("joined", ["5", "5", "0"], [true; 3], false),
@@ -251,8 +249,8 @@ mod tests {
         for (name, places, stored, passes_over) in table {
             let start = start(name);
             assert_eq!(ANCESTRIES.map(|ancestry| text(&start.first_position(&a, ancestry))), places, "{name}");
-            assert_eq!(ANCESTRIES.map(|ancestry| start.must_be_stored(&a, ancestry)), stored, "{name}");
-            assert_eq!(start.skips_if_closed(&a), passes_over, "{name}");
+            assert_eq!(ANCESTRIES.map(|ancestry| start.must_be_stored(ancestry)), stored, "{name}");
+            assert_eq!(start.skips_if_closed(), passes_over, "{name}");
         }
         let after = start("after").first_position(&a, Ancestry::NoParentRead);
         assert_eq!((after.checkpoint.to_string(), after.origin), ("after 7".to_owned(), Origin::After("7".into())));

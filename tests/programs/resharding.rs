@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     io,
 };
 
@@ -11,7 +12,7 @@ use tokio::time::sleep;
 use crate::{
     lineage::{Lineage, NEVER, arrival},
     millis, seconds,
-    service::live,
+    service::{START, live},
 };
 
 const SPLIT: u64 = 60;
@@ -61,4 +62,22 @@ async fn a_service_with_fan_out_stores_parents_first_and_catches_up() {
     for stop in [SPLIT + 1, MERGE - 10] {
         catches_up(live().fan_out(FanOut::registered("alerts")), stop).await;
     }
+}
+
+// R5
+#[tokio::test(start_paused = true)]
+async fn an_initial_position_at_a_record_skips_nothing_in_other_shards() {
+    let shards = vec![(0..NEVER, &[][..]), (0..NEVER, &[]), (0..SPLIT, &[]), (SPLIT..NEVER, &[2])];
+    let kinesis = Lineage::new(10, [shards]);
+    let broker = kinesis.connect(95, MemoryLeaseStore::new()).await;
+    let position = KinesisPosition::sequence("shardId-000000000000", (START + 70).to_string());
+    let job = live().initial_position(position).stop_at_tip();
+    let mut records = broker.subscribe(job).await.unwrap();
+    let mut arrivals = BTreeMap::<_, Vec<_>>::new();
+    while let Some(record) = records.try_next().await.unwrap() {
+        arrivals.entry(record.shard().clone()).or_default().push(arrival(&record));
+        record.ack();
+    }
+    let expected = [70..95, 0..95, 0..SPLIT, SPLIT..95].map(|times| times.step_by(10).collect::<Vec<_>>());
+    assert_eq!(arrivals.into_values().collect::<Vec<_>>(), expected);
 }

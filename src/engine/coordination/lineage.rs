@@ -85,8 +85,7 @@ impl InitialShards {
     /// Records the `listed` shards as the shards that existed when the subscription started. Decides for each whether
     /// it is skipped if it has never been read, which is the case if it is closed and `start` would open it at the tip.
     pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
-        let shards =
-            listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed(&shard.id)));
+        let shards = listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed()));
         Self { skip_if_unread: shards.collect(), new_lineages: BTreeSet::new(), has_unlisted_rows: false }
     }
 

@@ -109,12 +109,11 @@ impl LineageSnapshot {
     /// Collects, from the settings and the lease rows, the inputs that decide where `shard` opens if the sink has no
     /// position for it. `lineage_start` and `earlier_start` depend on the sink, so they are left as `None`.
     pub(crate) fn start_context(&self, shard: &ShardId, ancestry: Ancestry) -> ShardStartContext {
-        let initial_kind =
-            match [ancestry, Ancestry::NoParentRead].map(|ancestry| self.start.is_relative(shard, ancestry)) {
-                [true, _] => InitialKind::Relative,
-                [false, true] => InitialKind::ChildAtLatest,
-                [false, false] => InitialKind::Fixed,
-            };
+        let initial_kind = match [ancestry, Ancestry::NoParentRead].map(|ancestry| self.start.is_relative(ancestry)) {
+            [true, _] => InitialKind::Relative,
+            [false, true] => InitialKind::ChildAtLatest,
+            [false, false] => InitialKind::Fixed,
+        };
         let tentative =
             self.shard(shard).tentative_checkpoint.clone().filter(|_| initial_kind == InitialKind::Relative);
         let initial = tentative.unwrap_or_else(|| self.start.first_position(shard, ancestry).checkpoint);
@@ -124,7 +123,7 @@ impl LineageSnapshot {
         ShardStartContext {
             initial,
             initial_kind,
-            must_store_start: self.start.must_be_stored(shard, Ancestry::NoParentRead),
+            must_store_start: self.start.must_be_stored(Ancestry::NoParentRead),
             adopts_checkpoints: self.adopts_checkpoints,
             was_finished,
             lineage_start: None,

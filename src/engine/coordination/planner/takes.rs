@@ -200,7 +200,7 @@ fn ready_candidate(
     };
     let purpose = match checkpoint {
         Some(_) => OpenPurpose::Resume,
-        None if sink_decides && !settings.sink_takes_position_updates() && stream.start.is_relative(id, ancestry) => {
+        None if sink_decides && !settings.sink_takes_position_updates() && stream.start.is_relative(ancestry) => {
             OpenPurpose::TentativeInitial
         }
         None => OpenPurpose::Initial,
@@ -215,7 +215,7 @@ fn ready_candidate(
         purpose,
         reader: Some(reader),
     };
-    let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(id, ancestry);
+    let must_be_stored = checkpoint.is_none() && stream.start.must_be_stored(ancestry);
     OpenCandidate { step, is_preferred: table.holder(id) == LeaseHolder::Mine, must_be_stored }
 }
 
