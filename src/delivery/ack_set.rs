@@ -90,8 +90,7 @@ impl ShardRange {
     }
 
     /// Merges another range of the same shard and generation into this range. Only the earlier checkpoint hold is kept,
-    /// because it protects the later records too. A hold keeps the shard's checkpoint before the held record until the
-    /// `AckSet` is settled.
+    /// because it protects the later records too.
     fn merge(&mut self, mut other: Self) {
         if let Some((own_hold, other_hold)) = self.hold.zip(other.hold) {
             let (first, later) = if own_hold.record_id <= other_hold.record_id {
@@ -111,8 +110,6 @@ impl ShardRange {
         self.verdicts.append(&mut other.verdicts);
     }
 
-    /// Settles the records in this range, and reports the success to the circuit breaker.
-    ///
     /// Returns the shard and the ID of the last record, so that a commit can wait for the checkpoint.
     fn ack(self) -> (Arc<Shard>, Vec<RecordId>) {
         let Self { shard, hold, last, records, delivered_at, verdicts, .. } = self;
@@ -164,7 +161,7 @@ impl AckSet {
         Self::default()
     }
 
-    /// Creates an empty `AckSet` for a fold. `sink` lets the fold adapter distinguish its own sets from other sets.
+    /// `sink` lets the fold adapter distinguish its own sets from other sets.
     pub(crate) fn for_sink(sink: SinkId) -> Self {
         Self { ranges: BTreeMap::new(), sink }
     }
@@ -362,8 +359,6 @@ impl AckSet {
         mem::take(&mut self.ranges).into_values().map(ShardRange::ack).collect()
     }
 
-    /// Nacks every range of this `AckSet` and empties the set, so that its shards are read again from their
-    /// checkpoints.
     fn nack_all(&mut self, reason: &NackReason) {
         for range in mem::take(&mut self.ranges).into_values() {
             range.nack(reason);

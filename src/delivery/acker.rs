@@ -86,7 +86,6 @@ impl Acker {
         rank.divide(parts).map(part).collect()
     }
 
-    /// Returns the split record that this delivery is a part of, or `None` for a whole record.
     pub(super) fn split_record(&self) -> Option<&Arc<SplitRecord>> {
         match &self.delivered.record {
             DeliveryUnit::Whole(_) => None,
@@ -94,17 +93,11 @@ impl Acker {
         }
     }
 
-    /// Returns the rank of this part within its record, or `PartRank::WHOLE` for a whole record.
     pub(super) fn rank(&self) -> PartRank {
         if let DeliveryUnit::Part(_, rank) = self.delivered.record { rank } else { PartRank::WHOLE }
     }
 
     /// Moves the delivery to `stage`, and returns whether its record is complete and in order at that stage (A12).
-    ///
-    /// A stage counts the resequencers that a delivery has reached. The result is `StageArrival::InOrder` for an
-    /// unsplit record with no earlier record missing, `StageArrival::Complete` if the whole record has arrived but may
-    /// have to wait for earlier records, `StageArrival::Partial` if other parts are still upstream, and
-    /// `StageArrival::Stale` if the attempt has failed or the record is superseded.
     #[inline]
     pub(super) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
@@ -199,7 +192,6 @@ impl Acker {
         self.delivered.nack(Nack::Reject, NackReason::from_message(reason), RetryLocation::Subscription);
     }
 
-    /// Returns `true` if dead letters are configured, so that rejecting the record makes it a dead letter.
     pub(crate) fn has_dead_letters(&self) -> bool {
         self.delivered.handle.state.context.settings.retries.has_dead_letters()
     }
@@ -248,8 +240,6 @@ impl Acker {
         }
     }
 
-    /// Nacks a delivery that was dropped without being settled, and logs a warning if the subscription is still
-    /// running. `is_panic` is `true` if a panic caused the drop.
     pub(super) fn nack_dropped(&mut self, is_panic: bool) {
         self.note_drop();
         *lock(&self.delivered.handle.state.context.pipeline.failed_by_drop_at) = Some(Instant::now());

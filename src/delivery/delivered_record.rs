@@ -69,7 +69,6 @@ pub(super) struct DeliveredRecord {
     pub(super) failure_scope: FailureScope,
     /// The hash of the key by which `group_by` has batched the delivery.
     pub(super) group: Option<u32>,
-    /// The number of resequencers that the delivery has reached.
     pub(super) stage: ResequenceStage,
     /// The breaker's tick when the subscription delivered the record. A retry in place keeps this value, because it
     /// does not pass through the upstream steps again.
@@ -116,7 +115,6 @@ pub(crate) enum RetryLocation {
     CallingStep,
 }
 
-/// The content of a delivery: a whole record, or one part of a shared [`SplitRecord`].
 pub(super) enum DeliveryUnit {
     Whole(RetainedRecord),
     Part(Arc<SplitRecord>, PartRank),
@@ -135,8 +133,7 @@ impl Deref for DeliveryUnit {
 }
 
 impl DeliveredRecord {
-    /// Creates the `DeliveredRecord` for an unsettled delivery of a record or a part, with no failure history. Stores
-    /// the circuit breaker's current tick, which orders this delivery relative to failures.
+    /// Stores the circuit breaker's current tick, which orders this delivery relative to failures.
     #[inline]
     pub(super) fn new(handle: ShardHandle, record: DeliveryUnit, attempts: u32) -> Self {
         Self {
@@ -232,7 +229,6 @@ impl DeliveredRecord {
         }
     }
 
-    /// Reports a successful retry to the watchdog. Does nothing on the first attempt.
     #[cold]
     pub(super) fn report_recovery(&self) {
         if self.attempts > 1 {
@@ -275,7 +271,7 @@ impl DeliveredRecord {
     }
 
     /// Reports the `owning_call`, if any, to the breaker as successful, because the delivery has passed that call's
-    /// step. The `owning_call` is the last call that gave a user function ownership of this delivery.
+    /// step.
     #[inline]
     pub(super) fn leave_call(&mut self) {
         if let Some(call) = self.owning_call.take() {
@@ -293,7 +289,6 @@ impl DeliveredRecord {
         }
     }
 
-    /// Reports the acknowledgement of a whole record to the breaker, if the breaker is waiting for a success.
     #[inline]
     pub(super) fn on_ack(&mut self) {
         if self.handle.state.context.breaker.awaits_success() {
@@ -396,7 +391,6 @@ impl DeliveredRecord {
         disposition
     }
 
-    /// Returns the ID of this part within its record, or `None` for a whole record.
     pub(super) fn part_id(&self) -> Option<u64> {
         if let DeliveryUnit::Part(_, rank) = self.record { Some(rank.id()) } else { None }
     }
@@ -509,7 +503,6 @@ pub(super) struct SplitRecord {
 }
 
 impl SplitRecord {
-    /// Wraps a `whole` record that is being split into `parts` parts, all of which start at the record's current stage.
     pub(super) fn new(whole: DeliveredRecord, parts: usize) -> Self {
         let mut outcomes = PartOutcomes { history: whole.history, ..PartOutcomes::default() };
         outcomes.stages.add(whole.stage, parts);
@@ -518,8 +511,7 @@ impl SplitRecord {
     }
 
     /// Applies `update` to the stages of the open (unsettled) parts, and reports any change in the record's stage to
-    /// the shard. A stage counts the resequencers that a part has reached, and the shard uses the record's stage to
-    /// tell resequencers which records are still missing.
+    /// the shard.
     ///
     /// Returns the record's stage, which is the minimum over its open parts. Returns `None` if a part has failed or no
     /// part is open.
@@ -594,7 +586,6 @@ impl SplitRecord {
         (!outcomes.is_retried).then(|| outcomes.stages.open() == 1)
     }
 
-    /// Returns the number of open parts, or `None` if a part has failed.
     pub(super) fn open_parts(&self) -> Option<usize> {
         let outcomes = lock(&self.outcomes);
         outcomes.worst_failure.is_none().then(|| outcomes.stages.open())

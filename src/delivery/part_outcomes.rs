@@ -14,7 +14,6 @@ use crate::{
     },
 };
 
-/// A part that was nacked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FailedPart {
     /// The part's attempt count. Excludes the last attempt if it does not count, for example because it was exempt or
@@ -41,12 +40,10 @@ impl FailedPart {
     }
 }
 
-/// The outcomes and the stages of the parts of one record.
 #[derive(Debug, Default)]
 pub(super) struct PartOutcomes {
     /// The most severe failure among the parts, or `None` if no part has failed.
     pub(super) worst_failure: Option<FailedPart>,
-    /// The longest delay that any part has requested.
     pub(super) requested_delay: Option<Duration>,
     pub(super) history: Option<FailureHistory>,
     /// Among the parts that a step retries in place, the history of the part whose failure most recently counted

@@ -12,8 +12,7 @@ pub(super) struct PartStages {
 }
 
 impl PartStages {
-    /// Adds `parts` open (unsettled) parts of a split record at `stage`, which counts the resequencers that they have
-    /// reached. The count for the first stage is implicit: it is `open` minus the later stages.
+    /// The count for the first stage is implicit: it is `open` minus the later stages.
     pub(super) fn add(&mut self, stage: ResequenceStage, parts: usize) {
         self.open += parts;
         match self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -23,8 +22,6 @@ impl PartStages {
         }
     }
 
-    /// Removes one open (unsettled) part of a split record from the count for the resequencing `stage`, because the
-    /// part has an outcome or is moving to another stage.
     pub(super) fn remove(&mut self, stage: ResequenceStage) {
         self.open -= 1;
         if let Some((_, count)) = self.later_stages.iter_mut().find(|(own, _)| *own == stage) {
@@ -69,7 +66,6 @@ impl PartRank {
         id.checked_sub(self.first).is_some_and(|distance| distance < self.width)
     }
 
-    /// Divides this range into `parts` consecutive ranges of equal width, one for each new part.
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
         let width = self.width / (parts as u64).max(1);
         (0..parts).map(move |index| Self { first: self.first + index as u64 * width, width })

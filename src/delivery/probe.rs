@@ -71,7 +71,6 @@ impl<T> Delivery<T> {
         self.skip();
     }
 
-    /// Returns `true` for a probe that was sent to test the function of `step`.
     #[inline]
     pub(crate) fn is_probe_of(&self, step: StepId) -> bool {
         self.probe().is_some_and(|probe| probe.target.function == UserFunction::Step(step))

@@ -73,7 +73,6 @@ pub struct Delivery<T = Bytes> {
     pub(super) acker: Acker,
 }
 
-/// The payload of a delivery.
 enum Payload<T> {
     /// The original bytes, which are stored in the acker's record. `T` is `Bytes` in this case. The first clone of
     /// these bytes allocates, so the delivery clones them only on demand.
@@ -97,7 +96,6 @@ impl<T> Payload<T> {
         }
     }
 
-    /// Returns the payload by value, cloning `original` if the payload was never mapped.
     fn take(self, original: &Bytes) -> T {
         match self {
             Self::Original { clone, .. } => clone(original),
@@ -107,7 +105,7 @@ impl<T> Payload<T> {
 }
 
 impl Delivery {
-    /// Creates a delivery of a whole record with its original payload. `attempts` includes this delivery.
+    /// `attempts` includes this delivery.
     #[inline]
     pub(crate) fn new(
         shard: Arc<Shard>,
@@ -122,7 +120,6 @@ impl Delivery {
         Self { payload: Payload::ORIGINAL, acker: Acker { delivered } }
     }
 
-    /// Creates the redelivery of a nacked record, with its attempt count incremented and its failure history preserved.
     pub(crate) fn from_nacked(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
         let NackedRecord { record_id, record, attempts, history, has_failed_alone, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
@@ -169,7 +166,6 @@ impl<T> Delivery<T> {
         self.acker.delivered.record.partition_key()
     }
 
-    /// Returns the partition key as bytes, without validating UTF-8.
     pub(crate) fn partition_key_bytes(&self) -> Option<&[u8]> {
         self.acker.delivered.record.partition_key.as_deref()
     }
@@ -589,7 +585,6 @@ impl<T> Delivery<T> {
 
 // Methods for the adapters and sinks that hold deliveries. See `step.rs`.
 impl<T> Delivery<T> {
-    /// Returns the handle to the delivery's shard and subscription.
     #[inline]
     pub(crate) fn handle(&self) -> &ShardHandle {
         &self.acker.delivered.handle
@@ -606,7 +601,6 @@ impl<T> Delivery<T> {
         )
     }
 
-    /// Returns `true` if the record was delivered before.
     pub(crate) fn is_redelivery(&self) -> bool {
         self.acker.delivered.is_redelivery
     }
@@ -636,7 +630,6 @@ impl<T> Delivery<T> {
         }
     }
 
-    /// Replaces the payload, keeping the rest of the delivery.
     #[inline]
     pub(crate) fn with_payload<U>(self, payload: U) -> Delivery<U> {
         Delivery { payload: Payload::Mapped(payload), acker: self.acker }
@@ -663,7 +656,6 @@ impl<T> Delivery<T> {
             && self.handle().settings().retries.max_attempts.is_some_and(|limit| limit <= self.attempt())
     }
 
-    /// Returns the rank that orders this delivery among the parts of its record.
     pub(crate) fn rank(&self) -> PartRank {
         self.acker.rank()
     }

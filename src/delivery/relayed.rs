@@ -126,8 +126,7 @@ pub(crate) struct SourceLease {
 }
 
 impl SourceLease {
-    /// Creates a weak handle to the lease under which the acker's record was delivered. A publishing sink keeps this
-    /// `SourceLease` to check later whether this instance still holds the record's shard.
+    /// A publishing sink keeps this `SourceLease` to check later whether this instance still holds the record's shard.
     pub(crate) fn from_acker(acker: &Acker) -> Self {
         let handle = &acker.delivered.handle;
         Self {
@@ -168,7 +167,6 @@ impl SourceLease {
         self.state.strong_count() > 0
     }
 
-    /// Returns the context of the source's subscription, or `None` if the shard's state has been dropped.
     pub(crate) fn subscription(&self) -> Option<Arc<SubscriptionContext>> {
         Some(Arc::clone(&self.state.upgrade()?.context))
     }

@@ -95,7 +95,6 @@ impl ShardHandle {
         self.shares_shard(other) && self.record_id.shares_generation(other.record_id)
     }
 
-    /// Returns the generation's assignment, which determines what this instance may still do with its records.
     pub(crate) fn assignment(&self) -> Assignment {
         self.state.assignment(self.record_id.generation())
     }
@@ -217,7 +216,6 @@ impl ShardHandle {
         }
     }
 
-    /// Forwards a step's event to the shard's statistics or state, the log, or the watchdog.
     pub(crate) fn report(&self, event: StepEvent<'_>) {
         let (shard, context) = (&self.state, &self.state.context);
         match event {
@@ -240,13 +238,11 @@ impl ShardHandle {
         }
     }
 
-    /// Returns the subscription's settings.
     #[inline]
     pub(crate) fn settings(&self) -> &Settings {
         &self.state.context.settings
     }
 
-    /// Returns the number of shards that the subscription reads.
     pub(crate) fn shard_count(&self) -> &ShardCount {
         &self.state.context.shard_count
     }
@@ -284,12 +280,10 @@ impl ShardHandle {
         }
     }
 
-    /// Returns `true` if an error has ended the subscription.
     pub(crate) fn has_failed(&self) -> bool {
         self.state.context.fatal_error.get().is_some()
     }
 
-    /// Returns `true` if the subscription has not started to close.
     #[inline]
     pub(crate) fn is_running(&self) -> bool {
         self.state.context.lifecycle.is_running()

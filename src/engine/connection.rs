@@ -29,7 +29,7 @@ use crate::{
 pub(crate) mod settings;
 pub(crate) mod sinks;
 
-/// The Kinesis connection that a broker shares with its clones and publishers. It is new, open or closed.
+/// The Kinesis connection that a broker shares with its clones and publishers.
 #[derive(Debug, Default)]
 pub(crate) struct Connection {
     state: Mutex<ConnectionState>,
@@ -60,11 +60,9 @@ enum ConnectionState {
     Closed,
 }
 
-/// The state of an open connection: the Kinesis client, and the brokers and subscriptions that use it.
 #[derive(Debug)]
 struct OpenConnection {
     service: Arc<dyn Service>,
-    /// The connected brokers.
     brokers: BTreeSet<BrokerId>,
     /// The subset of `brokers` that are closing their subscriptions. Handlers may publish until the last broker is
     /// removed.
@@ -78,7 +76,6 @@ struct OpenConnection {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BrokerId(u64);
 
-/// A subscription, and the broker that created it.
 #[derive(Debug)]
 struct RegisteredSubscription {
     broker: BrokerId,
@@ -124,12 +121,10 @@ impl Connection {
         lock(&self.warned).insert((stream.to_owned(), topic))
     }
 
-    /// Returns whether the connection has never been opened.
     pub(crate) fn is_new(&self) -> bool {
         matches!(*lock(&self.state), ConnectionState::New)
     }
 
-    /// Opens a new connection with `service`. Does nothing if the connection is already open or closed.
     pub(crate) fn open(&self, service: Arc<dyn Service>) {
         let mut state = lock(&self.state);
         if let ConnectionState::New = *state {
@@ -235,7 +230,6 @@ impl Connection {
         open.subscriptions.values().filter(is_own).map(|own| Arc::clone(&own.context)).collect()
     }
 
-    /// Removes `broker`, and closes the connection if no broker is left.
     fn remove_broker(&self, broker: BrokerId) {
         let mut state = lock(&self.state);
         let ConnectionState::Open(open) = &mut *state else { return };

@@ -27,7 +27,6 @@ use crate::{
 /// The maximum `poll_interval`. A shard iterator expires after five minutes.
 const MAX_POLL_INTERVAL: Duration = Duration::from_mins(4);
 
-/// The default `max_attempts` of a subscription that has dead letters.
 const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 
 /// A stream to subscribe to, and how to read it. Start with [`reliable`](Self::reliable).
@@ -1035,7 +1034,6 @@ impl KinesisStream {
         self
     }
 
-    /// Returns the consumer name set on this descriptor, or `None` if the broker's consumer applies.
     pub(crate) fn named_consumer(&self) -> Option<&Arc<str>> {
         self.consumer.as_ref()
     }
@@ -1100,8 +1098,6 @@ impl KinesisStream {
         Ok((self.name, self.settings))
     }
 
-    /// Validates the retry and dead-letter settings. `min_duration` and `max_duration` are the limits for
-    /// `retry_backoff`.
     fn check_retries(&self, min_duration: Duration, max_duration: Duration) -> Result<(), KinesisError> {
         let retries = &self.settings.retries;
         check_range("retry_backoff", retries.initial_backoff, min_duration, max_duration)?;

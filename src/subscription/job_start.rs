@@ -51,7 +51,6 @@ impl RetentionWindow {
     }
 }
 
-/// Spawns the task that closes the job at its deadline, if it has one.
 pub(super) fn start_deadline(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let Some(deadline) = context.settings.deadline else { return };
     // The context owns the task, so the task must not keep the context alive.

@@ -33,7 +33,6 @@ use crate::{
     error::KinesisError,
 };
 
-/// The item type of a subscription.
 pub(super) type Item = Result<Delivery, KinesisError>;
 
 /// How long a shard may keep other shards waiting, measured from the first record of its turn.
@@ -60,8 +59,6 @@ impl ShardTurnQueue {
         self.0.push(pages.into_future());
     }
 
-    /// Returns a turn, in which one shard delivers the records of one page, for the next queued shard that has a page
-    /// ready. Returns `None` if there is no such shard. Page streams that have ended are dropped.
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         while let Poll::Ready(Some((next, later_pages))) = self.0.poll_next_unpin(cx) {
             if let Some((shard, page)) = next {
@@ -89,8 +86,6 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Creates an empty `Merge`, which interleaves the pages of all shards into one stream of records. The coordinator
-    /// sends the page stream of each shard that it opens through `opened`.
     pub(super) fn new(opened: mpsc::UnboundedReceiver<PageStream>) -> Self {
         Self {
             opened: opened.into(),
@@ -113,8 +108,7 @@ impl Merge {
     }
 
     /// Gives the turn to the next shard that has a page ready, and parks the rest of the current page. Returns
-    /// `Pending` if no shard is ready, in which case the current turn continues. Shards that finished their last page
-    /// have priority for a limited time, so that a quiet shard does not wait behind all lagging shards.
+    /// `Pending` if no shard is ready, in which case the current turn continues.
     pub(super) fn poll_page(&mut self, now: Instant, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(pages)) = self.opened.poll_next_unpin(cx) {
             self.page_finished.push(pages);
@@ -130,16 +124,12 @@ impl Merge {
         Poll::Ready(())
     }
 
-    /// Returns the next turn from `page_finished`, the queue of shards that are new or delivered their whole page in
-    /// their last turn. Starts the period in which that queue has priority, unless it has already started.
     fn poll_finished(&mut self, now: Instant, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_finished.poll_turn(cx)?;
         self.finished_first_until.get_or_insert(now + TURN_DURATION);
         Some(turn)
     }
 
-    /// Returns the next turn from `page_unfinished`, the queue of shards whose last turn ended in the middle of a page.
-    /// Gives the priority back to the shards that finished their pages.
     fn poll_unfinished(&mut self, cx: &mut Context<'_>) -> Option<ShardTurn> {
         let turn = self.page_unfinished.poll_turn(cx)?;
         self.finished_first_until = None;
@@ -238,9 +228,6 @@ impl Merge {
         }
     }
 
-    /// Handles a record that the shard did not allow to be delivered. Depending on `decision`, this parks the page for
-    /// a later turn, skips a record that an earlier owner acknowledged, sets aside one that ends the program, or drops
-    /// a stale page. If the acks that an earlier owner stored do not match the shard's records, it discards those acks.
     #[cold]
     fn on_delivery_denied(&mut self, decision: DeliveryDecision) {
         let Some(ShardTurn { shard, page, .. }) = &mut self.current else { return };

@@ -37,7 +37,6 @@ struct Candidate {
     acked: AckedRecord,
 }
 
-/// A probe whose record has been read.
 pub(super) struct ReadyProbe {
     shard: Arc<Shard>,
     lease: ProbeLease,
@@ -117,7 +116,6 @@ impl Prober {
         }
     }
 
-    /// Makes a probe of the `record` that was read for `candidate`, unless the record exceeds `max_age`.
     fn prepare(
         &mut self,
         request: &ProbeRequest,
@@ -156,7 +154,6 @@ fn choose(context: &SubscriptionContext, shards: &Shards, request: &ProbeRequest
     (!all.iter().any(|shard| shard.may_have_acks())).then_some(Candidate { shard, lease, origin, acked })
 }
 
-/// Tells the log and the breaker that `request` cannot be served because of `cause`. Always returns `None`.
 fn report_missing(context: &SubscriptionContext, request: &ProbeRequest, cause: &str) -> Option<ReadyProbe> {
     context.warn_of_missing_probe(&request.shard, cause);
     context.breaker.on_probe_ended(request.target.function, false);

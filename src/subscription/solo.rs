@@ -24,7 +24,6 @@ use crate::{
     subscription::prober::ReadyProbe,
 };
 
-/// A record that has to be delivered alone.
 pub(super) enum SoloRecord {
     Probe(ReadyProbe),
     LastAttempt(Arc<Shard>, NackedRecord),

@@ -58,7 +58,6 @@ const CREATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 struct FailedStartGuard<'a>(Option<&'a SubscriptionContext>);
 
 impl Drop for FailedStartGuard<'_> {
-    /// Marks the subscription as finished if its start failed or was cancelled, so that nothing waits for it to close.
     fn drop(&mut self) {
         if let Some(context) = self.0 {
             context.lifecycle.finish(CloseReport::new(&context.stream, &context.consumer));

@@ -113,8 +113,6 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Creates a `Subscription` that has yielded nothing yet. The coordinator sends the page stream of each shard that
-    /// it opens through `opened`.
     pub(crate) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
@@ -473,8 +471,6 @@ impl Subscription {
         )
     }
 
-    /// Updates the stream's state for an item that is about to be yielded: records an error or the end, and counts a
-    /// delivery during an outage as a probe.
     fn on_yield(&mut self, item: &Poll<Option<Item>>, filter: DeliveryFilter) {
         self.final_wait = FinalSettleWait::default();
         self.context.pipeline.awaits_next_poll.store(true, Ordering::Relaxed);

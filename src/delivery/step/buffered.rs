@@ -47,7 +47,6 @@ impl<T> Buffered<Vec<Delivery<T>>> {
 }
 
 impl<C: Default + IntoIterator<Item: Into<Acker>>> Drop for Buffered<C> {
-    /// Nacks the buffered records without using an attempt, because no handler has seen them.
     fn drop(&mut self) {
         for record in self.take() {
             record.into().nack_unseen();
@@ -164,8 +163,6 @@ impl FlowControlHold {
         }
     }
 
-    /// Starts a new run of consecutive records from `shard`, and counts `bytes` for its first record towards the
-    /// shard's waiting bytes. The previous run's bytes stay counted.
     fn start_run(&mut self, shard: &ShardWaitingBytes, bytes: usize) {
         if let Some(earlier) = self.last_run.replace(shard.track_bytes(bytes)) {
             self.earlier_runs.push(earlier);
@@ -181,8 +178,6 @@ struct BackpressureGuard {
 }
 
 impl BackpressureGuard {
-    /// Applies backpressure to the shard. If `listed_in` is given, the shard is also added to that list until the guard
-    /// is dropped.
     fn new(shard: &ShardHandle, listed_in: Option<StoppedShards>) -> Self {
         shard.state.backpressure.fetch_add(1, Ordering::SeqCst);
         if let Some(stopped) = &listed_in {
@@ -193,7 +188,6 @@ impl BackpressureGuard {
 }
 
 impl Drop for BackpressureGuard {
-    /// Lifts this guard's backpressure. Wakes the shard if no other guard keeps it from delivering.
     fn drop(&mut self) {
         if let Some(stopped) = &self.listed_in {
             stopped.remove(self.shard.serial);
@@ -227,7 +221,6 @@ impl OpenReadGuard {
 }
 
 impl Drop for OpenReadGuard {
-    /// Releases this guard on a bounded read. The last guard wakes the subscription, which may now end.
     fn drop(&mut self) {
         if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
             self.0.events.wake();

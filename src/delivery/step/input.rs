@@ -34,7 +34,6 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The result of polling a stream of deliveries.
 pub(crate) type DeliveryPoll<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
 
 /// The input side of a step. The step owns its source, and polls it through this type.
@@ -59,8 +58,7 @@ pub(crate) struct StepInput {
 }
 
 impl StepInput {
-    /// Creates the `StepInput` through which a pipeline step polls its source. No subscription has been discovered yet,
-    /// so the input may still turn out to be a channel.
+    /// No subscription has been discovered yet, so the input may still turn out to be a channel.
     pub(crate) fn new(role: StepRole) -> Self {
         Self {
             role,
@@ -97,14 +95,12 @@ impl StepInput {
         self.max_remaining = length.unwrap_or(usize::MAX);
     }
 
-    /// Returns the list to which the step adds the shards that it stops.
     pub(crate) fn stopped_shards(&self) -> &StoppedShards {
         &self.hold_back.stopped
     }
 
     /// Runs `f`, which polls the source, within this step's poll scope, and adds any subscriptions that the poll
-    /// discovers. The poll scope is thread-local state through which steps and subscriptions communicate across the
-    /// user's combinators.
+    /// discovers.
     ///
     /// If the step `is_full`, the scope requests a hold-back: upstream steps keep running their calls, but start no new
     /// work. The caller must report the result with `on_item` or `on_end`.
@@ -139,7 +135,6 @@ impl StepInput {
         }
     }
 
-    /// Records that the input has ended, and logs a warning if a subscription was closed by a drop.
     pub(crate) fn on_end(&mut self) {
         self.has_ended = true;
         self.may_be_channel = false;
@@ -239,7 +234,6 @@ impl StepInput {
         }
     }
 
-    /// Logs a warning that the step has cancelled its calls, through the most recently discovered subscription.
     pub(crate) fn warn_of_cancelled_calls(&self) {
         if let Some(source) = self.sources.last() {
             source.context.warn_of_cancelled_calls();
@@ -259,8 +253,7 @@ impl StepInput {
         }
     }
 
-    /// Adds a subscription to `sources`, the subscriptions behind this step's input. If this step is `handle` or
-    /// `process_chunks`, also records in the subscription that its pipeline ends in that step.
+    /// Adds a subscription to `sources`, the subscriptions behind this step's input.
     ///
     /// `is_polled` is `true` if the step's polls reach the subscription, and `false` if it was discovered from a
     /// delivery.
@@ -480,7 +473,6 @@ impl StepInput {
         Poll::Ready(())
     }
 
-    /// Returns `Ready` once all subscriptions have finished closing.
     fn poll_sources_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let all_closed = self.sources.iter_mut().all(|source| source.poll_closed(cx).is_ready());
         if all_closed { Poll::Ready(()) } else { Poll::Pending }
@@ -510,7 +502,6 @@ impl StepInput {
         self.close(&CloseCause::HandleEnded);
     }
 
-    /// Starts closing all subscriptions that are still running.
     fn close(&self, cause: &CloseCause) {
         for context in self.contexts().filter(|context| context.lifecycle.is_running()) {
             context.close_because(cause);

@@ -96,9 +96,6 @@ impl StartFrontiers {
         }
     }
 
-    /// Returns whether the call for the handle's record may start under `assignment`. If the assignment allows new
-    /// work, the record always starts and advances the frontier, which is the shard's last started record. Otherwise
-    /// the shard is leaving this instance, and `admit_while_leaving` decides.
     #[inline]
     fn admit(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         if !assignment.allows_new_work() {
@@ -111,9 +108,8 @@ impl StartFrontiers {
     /// Returns whether the handle's record may start although its shard is leaving this instance.
     ///
     /// The record starts only if it fills a gap before the frontier or was overtaken by an error, and only while the
-    /// shard is draining, for half of `drain_timeout` from the first such record (B1). The frontier is the shard's last
-    /// started record. Nacking a record before the frontier would hold back the checkpoint, so the next owner would
-    /// repeat finished work.
+    /// shard is draining, for half of `drain_timeout` from the first such record (B1). Nacking a record before the
+    /// frontier would hold back the checkpoint, so the next owner would repeat finished work.
     #[cold]
     fn admit_while_leaving(&mut self, shard: &ShardHandle, assignment: Assignment) -> bool {
         let record = shard.key();

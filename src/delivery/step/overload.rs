@@ -35,7 +35,6 @@ pub(crate) struct OverloadBackoff {
     reason: NackReason,
 }
 
-/// The time at which a refused item is retried.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OverloadDelay {
     pub(crate) until: Instant,
@@ -88,12 +87,10 @@ impl OverloadBackoff {
         lock(&self.shard.state.context.watchdog.overloads).extend_backoff(self.id, now);
     }
 
-    /// Returns when the first refusal occurred.
     pub(crate) fn since(&self) -> Instant {
         self.since
     }
 
-    /// Returns `true` if `record` is from the same shard as the record at which the refusals started.
     pub(crate) fn is_for_shard(&self, record: &ShardHandle) -> bool {
         self.shard.shares_shard(record)
     }
@@ -136,7 +133,6 @@ impl Drop for OverloadBackoff {
 }
 
 impl<T> Delivery<T> {
-    /// Returns `true` if the record is older than `max_age`.
     pub(crate) fn is_too_old(&self, now: Instant) -> bool {
         self.handle().state.context.check_max_age(self.acker.delivered.record.arrived_at, now).is_some()
     }

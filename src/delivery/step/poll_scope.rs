@@ -150,8 +150,7 @@ pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> i
     })
 }
 
-/// Runs user code outside the pipeline's poll scope, because that code may read unrelated subscriptions. The poll scope
-/// is the thread-local state that steps and subscriptions exchange during a poll. It is restored afterwards.
+/// Runs user code outside the pipeline's poll scope, because that code may read unrelated subscriptions.
 #[inline]
 pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     // Fast path: the last step of a pipeline calls this for each record, and has nothing to clear.
@@ -162,8 +161,6 @@ pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     run()
 }
 
-/// Clears this thread's polling step and poll scope, so that user code does not see the pipeline's state. Returns a
-/// guard that restores both.
 fn clear() -> impl Drop {
     let (poller, outer) = (POLLING_STEP.take(), SCOPE.replace(PollScope::EMPTY));
     RestoreOnDrop(move || {
@@ -220,7 +217,6 @@ pub(super) fn take_discovered(step: StepId) -> Vec<Arc<SubscriptionContext>> {
     })
 }
 
-/// Returns `true` if `handle` is among the steps that are currently polling on this thread.
 #[inline]
 pub(super) fn is_polled_by_handle() -> bool {
     POLLING_STEP.get().is_some_and(|poller| poller.is_for_handle)

@@ -27,7 +27,6 @@ use crate::{
 /// A boxed future that is `Sync`, because the streams that store it are `Sync`.
 type SyncBoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + Sync>>;
 
-/// A subscription that a step has discovered behind its input.
 pub(super) struct SourceSubscription {
     pub(super) context: Arc<SubscriptionContext>,
     report: MaybeDone<SyncBoxFuture<Arc<CloseReport>>>,
@@ -48,9 +47,8 @@ pub(super) struct SourceSubscription {
 }
 
 impl SourceSubscription {
-    /// Creates the `SourceSubscription` with which a step tracks one subscription behind its input, including futures
-    /// for the close report and the drain deadline. `is_polled` is `true` if the step's polls reach the subscription,
-    /// and `false` if it was discovered only from a delivery, as behind a channel.
+    /// `is_polled` is `true` if the step's polls reach the subscription, and `false` if it was discovered only from a
+    /// delivery, as behind a channel.
     pub(super) fn new(context: &Arc<SubscriptionContext>, is_polled: bool) -> Self {
         let lifecycle = Arc::clone(&context.lifecycle);
         let report = maybe_done::<SyncBoxFuture<_>>(Box::pin(async move { lifecycle.wait_over().await }));
@@ -86,8 +84,7 @@ impl SourceSubscription {
         if let MaybeDone::Done(report) = &self.report { Some(report) } else { None }
     }
 
-    /// Returns `Ready` once the subscription has finished closing. If a combinator dropped the subscription and
-    /// deliveries were given back, also logs a warning.
+    /// Returns `Ready` once the subscription has finished closing.
     pub(super) fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.report.poll_unpin(cx));
         if let (Some(CloseCause::InputMovedOn), Some(report)) = (self.context.lifecycle.cause(), self.report()) {

@@ -50,8 +50,6 @@ struct ShardWaitingBytesInner {
 }
 
 impl WaitingBytes {
-    /// Creates the `WaitingBytes` counter for a subscription's delivered records that wait in an adapter, for
-    /// redelivery or to become dead letters. The `shards` share `limit` bytes.
     pub(crate) fn new(limit: usize, shards: ShardCount) -> Self {
         Self(Arc::new(WaitingBytesInner {
             limit,
@@ -61,8 +59,6 @@ impl WaitingBytes {
         }))
     }
 
-    /// Creates the counter for the bytes of one shard's waiting records, which also count toward the subscription's
-    /// total. `capacity_freed` is notified when that shard may have capacity again.
     pub(crate) fn for_shard(&self, capacity_freed: Arc<Notify>) -> ShardWaitingBytes {
         ShardWaitingBytes(Arc::new(ShardWaitingBytesInner {
             subscription: self.clone(),
@@ -71,12 +67,10 @@ impl WaitingBytes {
         }))
     }
 
-    /// Returns whether waiting records use at least a quarter of the limit.
     pub(crate) fn is_quarter_full(&self) -> bool {
         self.0.bytes.load(SeqCst) >= self.0.limit / 4
     }
 
-    /// Returns a future that completes when any shard may have capacity again.
     pub(crate) fn any_capacity_freed(&self) -> Notified<'_> {
         self.0.any_capacity_freed.notified()
     }
@@ -88,8 +82,6 @@ impl ShardWaitingBytes {
         self.track_bytes(record.bytes())
     }
 
-    /// Counts a delivered record of `bytes` as waiting inside the library, until the returned guard is dropped. A shard
-    /// with too many waiting bytes delivers no new records.
     #[inline]
     pub(crate) fn track_bytes(&self, bytes: usize) -> WaitingBytesGuard {
         let mut guard = WaitingBytesGuard { shard: self.clone(), bytes: 0 };
@@ -110,8 +102,6 @@ impl ShardWaitingBytes {
     }
 
     // Kept out of line: `is_full` runs on every delivery and every ack, and most shards have no waiting bytes.
-    /// Returns whether a shard with `own` and `more` bytes of waiting records must stop delivering new records: it has
-    /// used up its share of the limit, or the subscription has reached twice the limit.
     #[inline(never)]
     fn is_full_with(&self, own: usize, more: usize) -> bool {
         let all = &*self.0.subscription.0;
@@ -119,7 +109,6 @@ impl ShardWaitingBytes {
         !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
     }
 
-    /// Returns whether the waiting records of all shards have reached twice the limit.
     pub(crate) fn is_overfull(&self) -> bool {
         let all = &*self.0.subscription.0;
         all.bytes.load(SeqCst) >= all.limit.saturating_mul(2)
@@ -134,7 +123,6 @@ pub(crate) struct WaitingBytesGuard {
 }
 
 impl WaitingBytesGuard {
-    /// Counts another waiting record of the same shard, of size `bytes`, until this guard is dropped.
     #[inline]
     pub(crate) fn add(&mut self, bytes: usize) {
         let bytes = bytes + WAITING_RECORD_OVERHEAD;
@@ -148,15 +136,12 @@ impl WaitingBytesGuard {
         Arc::ptr_eq(&self.shard.0, &shard.0)
     }
 
-    /// Returns whether the guard's shard must stop delivering new records until it has fewer waiting records.
     pub(crate) fn is_shard_full(&self) -> bool {
         self.shard.is_full()
     }
 }
 
 impl Drop for WaitingBytesGuard {
-    /// Stops counting the guard's records as waiting, and wakes shards that the limit on waiting bytes may have
-    /// blocked. Wakes all shards if the total crosses one of the `WAKE_STEPS` steps, and otherwise only this shard.
     fn drop(&mut self) {
         let ShardWaitingBytesInner { subscription, bytes, capacity_freed } = &*self.shard.0;
         let WaitingBytesInner { limit, bytes: all_bytes, any_capacity_freed, .. } = &*subscription.0;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::{client::aws::config::AwsOverrides, config::wire_format::WireFormat};
 
-/// The settings with which a broker opens its connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConnectionSettings {
     /// The endpoint, region and credential overrides, which take precedence over the SDK's configuration.

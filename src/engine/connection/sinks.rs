@@ -23,7 +23,6 @@ use crate::{
 /// The future of a sink's flush. It must be `Sync`, because the future of `shutdown` is.
 pub(crate) type FlushFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>;
 
-/// The interface through which a shutdown flushes a `PublishSink`.
 pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
     /// Returns whether the program has dropped the sink, and so can no longer flush it.
     fn is_dropped(&self) -> bool;
@@ -39,7 +38,6 @@ pub(crate) trait FlushOnShutdown: fmt::Debug + Send + Sync {
     fn count_failures(&self);
 }
 
-/// The `PublishSink`s of a connection, and the records that they have lost.
 #[derive(Debug, Default)]
 pub(crate) struct SinkRegistry {
     sinks: Mutex<Vec<Weak<dyn FlushOnShutdown>>>,

@@ -68,7 +68,6 @@ pub(crate) type ReplySender = oneshot::Sender<Result<(), KinesisError>>;
 /// An optional call in flight, which the coordinator polls concurrently with its other event sources.
 type InFlight<T> = Option<BoxFuture<'static, T>>;
 
-/// The state of the coordinator task.
 struct Coordinator {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -93,9 +92,8 @@ impl Drop for Coordinator {
     }
 }
 
-/// Spawns the coordinator task, which lists the shards, takes their leases and starts their readers. `subscribe` waits
-/// on `ready`, which receives the result of the startup, normally once the first planner pass has read the lease rows
-/// and opened the shards.
+/// `subscribe` waits on `ready`, which receives the result of the startup, normally once the first planner pass has
+/// read the lease rows and opened the shards.
 pub(crate) fn start(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -126,8 +124,6 @@ pub(crate) fn start(
 }
 
 impl Coordinator {
-    /// Performs the planner's actions and feeds it inputs until the subscription closes. Then cleans up takes with an
-    /// unknown result, and withdraws this instance's hand-over requests.
     async fn run(mut self) {
         let _end_guard = FailSubscriptionOnDrop(Arc::clone(&self.context));
         loop {
@@ -307,8 +303,7 @@ impl Coordinator {
         Instant::now() + self.context.settings.drain_timeout
     }
 
-    /// Starts to drain the shard of `row`, so that its lease is released for `requester` (E5). Counts and logs the
-    /// hand-over if this call started it.
+    /// Starts to drain the shard of `row`, so that its lease is released for `requester` (E5).
     fn hand_over(&self, row: &Lease, requester: &str) {
         let (shard, epoch) = (&row.key.shard, row.epoch);
         if self
@@ -326,15 +321,11 @@ impl Coordinator {
         }
     }
 
-    /// Sends `result` to the waiting `subscribe` call or seek, if there is one.
     fn reply(&mut self, result: Result<(), KinesisError>) {
         // Sending fails only if the caller dropped its future.
         let _ = self.pending_reply.take().map(|caller| caller.send(result));
     }
 
-    /// Applies the planner's decision after an attempt to read the lease table and open the shards during startup.
-    /// `StartDecision::Started` lets `subscribe` return, `StartDecision::Retry` logs the store error before the next
-    /// attempt, and `StartDecision::Failed` fails `subscribe` with that error and waits for the close.
     async fn apply_start_decision(&mut self, decision: StartDecision) {
         let mut errors = self.context.ongoing_failures().into_iter().map(|failing| failing.error);
         match (decision, errors.find(|error| matches!(error, KinesisError::Store { .. }))) {
@@ -351,8 +342,6 @@ impl Coordinator {
     }
 }
 
-/// Reads the subscription's lease rows, and records the success or reports the failure. Also logs any repeated warnings
-/// that are due.
 async fn read_rows(context: Arc<SubscriptionContext>, consistency: Consistency) -> Result<Leases, StoreError> {
     context.warnings.log_repeats(Some(&context.stream));
     let rows = endpoints(&context).scope(context.read_leases(consistency)).await;

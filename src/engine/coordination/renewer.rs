@@ -73,7 +73,6 @@ const MAX_BOUNDED_CALLS: usize = 96;
 /// A completed store call: its shard, the operation, when it was sent, and the store's response.
 type StoreResponse = (Arc<Shard>, InFlightOp, Instant, Result<Write, StoreError>);
 
-/// Makes each shard's store calls when they are due, and passes the results back to the shard.
 pub(crate) struct LeaseRenewer {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -91,14 +90,12 @@ pub(crate) struct LeaseRenewer {
     report: CloseReport,
 }
 
-/// Spawns the renewer task.
 pub(crate) fn start(context: Arc<SubscriptionContext>, shards: Arc<Shards>, coordinator: JoinHandle<()>) {
     tokio::spawn(run(context, shards, coordinator));
 }
 
-/// Returns the future that runs the renewer, which renews this instance's leases, stores checkpoints and releases
-/// leases. During a close, the future ends the subscription once `coordinator` has exited and every lease is released,
-/// or at the close's deadline.
+/// During a close, the future ends the subscription once `coordinator` has exited and every lease is released, or at
+/// the close's deadline.
 pub(crate) fn run(
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -230,8 +227,6 @@ impl LeaseRenewer {
         }
     }
 
-    /// Starts the store calls (renewals, checkpoints and releases) of the shards that are due now or within
-    /// `TIMER_SLACK`.
     fn dispatch_due(&mut self) {
         for shard_id in self.due.take_due(Instant::now() + TIMER_SLACK) {
             if let Some(shard) = self.shards.get(&shard_id) {
@@ -286,8 +281,6 @@ impl LeaseRenewer {
         );
     }
 
-    /// Applies the response to a store call, and starts the shard's next call. If the call counted toward the
-    /// concurrency limit `MAX_BOUNDED_CALLS`, gives its capacity to a waiting shard.
     fn on_response(&mut self, (shard, op, sent_at, result): StoreResponse) {
         if result.is_ok() {
             self.context.on_work_succeeded(SubscriptionWork::WriteLeases);
@@ -376,8 +369,6 @@ impl LeaseRenewer {
         shard.end_lease_term();
     }
 
-    /// Completes the close report and ends the subscription with it. Shards whose leases are still held are reported as
-    /// unsaved.
     fn finish(mut self) {
         for shard in self.shards.all().into_iter().filter(|shard| shard.view().is_held()) {
             self.report.unsaved.push(shard.id.clone());
@@ -432,7 +423,6 @@ async fn send_position_update(shard: Arc<Shard>, generation: u64, update: Positi
     shard
 }
 
-/// Sends `op` to the lease store as a release, a checkpoint or a renewal, with a timeout.
 async fn call_store(context: &SubscriptionContext, op: &InFlightOp) -> Result<Write, StoreError> {
     let renewal = Renewal::default().with_weight(op.weight).with_quiet(op.mark.clone());
     let (name, renewal) = match &op.store_op {

@@ -30,20 +30,17 @@ const FUNCTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Source: <https://docs.aws.amazon.com/kinesis/latest/APIReference/API_UpdateMaxRecordSize.html>.
 const DEFAULT_MAX_RECORD_BYTES: usize = 1 << 20;
 
-/// Where dead letters go.
 #[derive(Clone)]
 pub(super) enum DeadLetterDestination {
     Stream(Arc<str>),
     Function(DeadLetterFunction),
 }
 
-/// Why a dead letter was not written.
 pub(super) enum WriteFailure {
     /// The destination will never accept this dead letter.
     Rejected(ServiceFailure),
     /// A retry may succeed. The `FailureKind` determines the backoff.
     Transient(FailureKind, KinesisError),
-    /// The user's function panicked.
     Panicked(PanicPayload),
 }
 
@@ -52,7 +49,6 @@ impl DeadLetterDestination {
         retries.dead_letter.clone().map(Self::Stream).or_else(|| retries.dead_letter_with.clone().map(Self::Function))
     }
 
-    /// Returns the destination's name for log messages.
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Stream(name) => name,
@@ -124,7 +120,6 @@ async fn put_with_fallback(
     Ok(())
 }
 
-/// A failed attempt to put a dead letter in one format.
 struct PutFailure {
     source: ServiceFailure,
     /// Whether a smaller form may succeed: the record exceeded the size that every stream accepts, or could not be

@@ -43,7 +43,6 @@ const LEASE_RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// A finished write: the shard, the record, the time at which the write was sent, and its result.
 type WriteResult = (Arc<Shard>, NackedRecord, Instant, Result<(), WriteFailure>);
 
-/// The task that takes records from the dead-letter queue, writes their dead letters, and settles them.
 struct DeadLetterWriter {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -78,8 +77,6 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>, en
 }
 
 impl DeadLetterWriter {
-    /// Runs a subscription's dead-letter task: starts writes and handles their results until the subscription is over.
-    /// If the task ends earlier, as on a panic, the guard fails the subscription.
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let _end_guard = FailSubscriptionOnDrop(Arc::clone(&context));
@@ -142,8 +139,7 @@ impl DeadLetterWriter {
         circuit_retry_at.or(recheck_at)
     }
 
-    /// Builds the dead letter for `nacked`, and adds its write to `in_flight`, which the task's loop polls. `now` is
-    /// returned with the result, so that the circuit breaker counts concurrent failures only once.
+    /// `now` is returned with the result, so that the circuit breaker counts concurrent failures only once.
     fn start_write(&self, shard: Arc<Shard>, nacked: NackedRecord, now: Instant) {
         let (context, destination) = (Arc::clone(&self.context), self.destination.clone());
         let encrypted_from = self.encrypted_from;
@@ -159,8 +155,6 @@ impl DeadLetterWriter {
         );
     }
 
-    /// Handles a finished write: updates the circuit breaker, and settles the record, requeues it or reports it as an
-    /// error.
     fn on_write_finished(&mut self, (shard, nacked, sent_at, result): WriteResult) {
         match result {
             Ok(()) => {
@@ -204,7 +198,6 @@ impl DeadLetterWriter {
         }
     }
 
-    /// Logs that the record's dead letter is stored, and settles the record so that the checkpoint can pass it.
     fn on_written(shard: &Shard, nacked: NackedRecord) {
         tracing::info!(
             shard = %nacked.shard, sequence_number = %nacked.record.sequence_number, attempts = nacked.attempts,

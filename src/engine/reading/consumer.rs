@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-/// How long a consumer may take to become active.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The delay between two attempts. Kinesis allows five registrations per second per account.

@@ -45,7 +45,6 @@ pub(crate) struct PageTimes<'a> {
     pub(crate) now: i64,
 }
 
-/// The result of checking a page for expired records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Continuity {
     NoSignOfLoss,

@@ -102,7 +102,6 @@ enum CheckpointLoss {
     Reported,
 }
 
-/// The fields of the "opened the shard" log line.
 #[derive(Debug)]
 struct OpeningLogEntry {
     origin: Origin,
@@ -152,30 +151,23 @@ pub(crate) struct ShardReader {
     iterator_issued_at: Instant,
     /// Whether a record has been read since the source was last opened. Until then, the position may have expired.
     has_read_since_open: bool,
-    /// Detects a position that the service refuses.
     refused_position: RefusedPositionDetector,
-    /// Detects an expired checkpoint whose iterator never returns records.
     stuck_iterator: StuckIteratorDetector,
-    /// Detects records that expired before they were read.
     expired_position: ExpiredPositionDetector,
     checkpoint_loss: CheckpointLoss,
-    /// Detects that the shard lags because its reads request too few records.
     slow_reads: SlowReadDetector,
     /// Adds consumer, stream, shard and epoch to each log line of this reader.
     span: Span,
 }
 
-/// The outcome of one iteration of the read loop.
 enum ReadStep {
     Page(Box<Page>),
-    /// There is no page yet, so the loop continues.
     Retry,
     /// Reading has stopped, for example because the reader gave up or its generation ended.
     Stopped,
 }
 
 impl ShardReader {
-    /// Creates a reader that starts at `origin`.
     pub(crate) fn new(shard: Arc<Shard>, opening: ShardOpening, origin: Origin) -> Self {
         let context = Arc::clone(&shard.context);
         // The span has the ERROR level, so that it is enabled whenever any line is logged.
@@ -261,7 +253,6 @@ impl ShardReader {
         }
     }
 
-    /// Returns this reader with an already opened `source` as its first source.
     pub(crate) fn with_source(self, source: ReadSource) -> Self {
         Self { cursor: ReadCursor::Open(source), ..self }
     }
@@ -333,11 +324,6 @@ impl ShardReader {
         stop.run_until_cancelled(page).instrument(span).await?
     }
 
-    /// Runs the read loop until it has a page: claims the sink if required, then waits for capacity and the pacer
-    /// before each read or reopening.
-    ///
-    /// Returns `None` if reading is over. At the end of the shard or the stop of a bounded read, marks the shard
-    /// accordingly.
     async fn read_until_page(&mut self) -> Option<Page> {
         self.claim_sink_with_retries().await?;
         loop {
@@ -367,7 +353,6 @@ impl ShardReader {
         }
     }
 
-    /// Waits until the next call may be sent: the shard has capacity for more records, and the pacer allows the call.
     async fn wait_until_ready(&self) -> Result<(), GenerationOver> {
         self.shard.wait_for_capacity(self.opening.generation).await?;
         // The timer has millisecond granularity, and would sleep even for a deadline that has passed.
@@ -400,14 +385,11 @@ impl ShardReader {
         }
     }
 
-    /// Makes a newly opened `source` the reader's cursor, and records when it was issued.
     fn set_source(&mut self, source: ReadSource) {
         self.shard.update_counts(ShardCounts::on_position_resolved);
         (self.cursor, self.iterator_issued_at) = (ReadCursor::Open(source), Instant::now());
     }
 
-    /// Opens an iterator or fan-out subscription at [`next_origin`](Self::next_origin), and updates the estimate of the
-    /// service's clock from the response.
     async fn open_source(&mut self) -> Result<OpenedSource, ServiceFailure> {
         let clock = &self.context.service_clock;
         self.service_time_at_request = clock.last_reported();

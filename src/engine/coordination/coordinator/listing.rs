@@ -96,8 +96,6 @@ async fn fetch_creation_time(context: &SubscriptionContext) -> Option<i64> {
     summary.ok()?.created_at
 }
 
-/// Lists all shards. Fails with `StreamGone` if both the listing and a describe call find that the stream does not
-/// exist, and with `List` for any other failure.
 async fn list_or_detect_deletion(
     context: &SubscriptionContext,
     sightings: &Sightings,

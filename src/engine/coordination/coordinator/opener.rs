@@ -60,7 +60,6 @@ use crate::{
 /// of the stream make this call at the same time.
 const MAX_THROTTLED_RETRIES: u32 = 10;
 
-/// Executes the planner's `OpenStep`s: takes leases, sets start positions and starts readers.
 pub(super) struct ShardOpener {
     context: Arc<SubscriptionContext>,
     shards: Arc<Shards>,
@@ -73,8 +72,6 @@ pub(super) struct ShardOpener {
 }
 
 impl ShardOpener {
-    /// Creates a `ShardOpener`, which takes leases and starts readers for the coordinator. The page stream of each new
-    /// reader is sent to the subscription on `pages_sender`.
     pub(super) fn new(
         context: Arc<SubscriptionContext>,
         shards: Arc<Shards>,
@@ -127,7 +124,6 @@ impl ShardOpener {
         outcomes.into_iter().flatten().map(|(step, outcome, _)| (step, outcome)).collect()
     }
 
-    /// Executes one step: takes the lease if necessary, then opens the shard at the step's position.
     async fn open(&self, step: &OpenStep) -> OpenOutcome {
         let shard = self.shards.get_or_insert(&self.context, &step.shard.id);
         shard.update_from_listing(&step.shard, None);
@@ -246,8 +242,6 @@ impl ShardOpener {
         }
     }
 
-    /// Builds the reader for a step, and logs any warning about its start position.
-    ///
     /// The reader uses `opened_source` if there is one. Otherwise the first iterator is fetched here only while
     /// `subscribe` is waiting. Later, the reader's own task fetches it, so that a slow call delays no other shard.
     async fn build_reader(

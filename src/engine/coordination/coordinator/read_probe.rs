@@ -20,12 +20,9 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A read probe fails if it gets no response within this time.
 const READ_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The result of a successful read probe.
 enum ReadProbeOutcome {
-    /// A read succeeded.
     ReadSucceeded,
     /// The service is reachable: it would accept a subscription, throttled the probe, or served the polling fallback of
     /// enhanced fan-out. This does not prove that a reader would receive records.
@@ -33,8 +30,7 @@ enum ReadProbeOutcome {
 }
 
 /// Tests with a read probe on `shard` whether this instance, which holds no lease and whose reads have failed, can read
-/// from Kinesis again. Records the result in the subscription's read health. After a success, requests a planner pass,
-/// so that the instance can take leases again.
+/// from Kinesis again. After a success, requests a planner pass, so that the instance can take leases again.
 pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
     let outcome = match timeout(READ_PROBE_TIMEOUT, probe_shard(&context, &shard)).await {
         Ok(Ok(outcome)) => Ok(outcome),
@@ -56,8 +52,6 @@ pub(super) async fn run(context: Arc<SubscriptionContext>, shard: ShardId) {
 }
 
 /// Tests whether this instance can read `shard`: makes the calls that a reader would make, and discards the records.
-/// `ReadProbeOutcome::ReadSucceeded` proves that reads work, while `ReadProbeOutcome::RequestAccepted` only shows that
-/// the service is reachable.
 ///
 /// With enhanced fan-out, a real subscription would take the shard away from the instance that reads it, so this makes
 /// a dry run instead. If the dry run fails and `or_polling` is set, falls back to a polling read.

@@ -21,7 +21,6 @@ use crate::{
 /// How long a seek waits for the call that fetches the service's time.
 const SERVICE_TIME_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request to seek to `position`, with the channel for its result.
 #[derive(Debug)]
 pub(crate) struct SeekRequest {
     pub(crate) position: KinesisPosition,
@@ -37,8 +36,7 @@ pub(crate) struct StreamStartInfo {
 }
 
 impl StreamStartInfo {
-    /// Captures `service_now` as the service's current time. `created` is the stream's creation time, in Unix
-    /// milliseconds.
+    /// `created` is the stream's creation time, in Unix milliseconds.
     pub(crate) fn new(service_now: ServiceNow, created: Option<i64>) -> Self {
         Self { created, service_now }
     }

@@ -32,7 +32,6 @@ use crate::{
 /// The number of consecutive iterators that may expire before an error is reported (R8).
 const MAX_UNREPORTED_EXPIRIES: u32 = 2;
 
-/// The initial and the maximum backoff after consecutive expired iterators.
 const EXPIRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
 /// Kinesis retains records for at least a day.
@@ -43,9 +42,6 @@ fn millis(time: Duration) -> i64 {
 }
 
 impl ShardReader {
-    /// Handles a failed call according to its kind: counts a throttle, replaces an expired iterator, or recovers from a
-    /// position whose refusal is confirmed. Any other failure counts towards giving up.
-    ///
     /// The pacer enforces the backoff before the next call.
     pub(super) fn handle_failure(&mut self, failure: ServiceFailure, sent_at: Instant) -> ReadStep {
         let outcome = match failure.kind() {
@@ -368,8 +364,6 @@ impl ShardReader {
         self.resume_at.record().filter(|_| !self.has_read)
     }
 
-    /// Logs a failed read, and reports it to the subscription as `KinesisError::Read`. `failures` is the number of
-    /// consecutive failures.
     fn report_read_error(&self, source: ServiceFailure, failures: u32, gave_up: bool) {
         let message = if gave_up { "a reader gave up" } else { "a read failed" };
         let severity = self.context.warnings.severity(WarningCause::for_failure_kind(message, source.kind()));

@@ -286,7 +286,6 @@ impl ShardReader {
         }
     }
 
-    /// Returns whether the settings allow falling back from enhanced fan-out to polling.
     pub(super) fn may_poll(&self) -> bool {
         self.context.settings.fan_out.as_ref().is_some_and(|fan_out| fan_out.or_polling)
     }

@@ -29,9 +29,6 @@ use crate::{
 const MAX_HALVINGS: u32 = MAX_READ_RECORDS.ilog2();
 
 impl ShardReader {
-    /// Waits for a catch-up turn if the shard lags, and for capacity in the read budget. Then makes one GetRecords call
-    /// and processes its result.
-    ///
     /// A response that is too large for the budget is discarded and read again. A timeout halves the record limit of
     /// later reads, and each timely response undoes one halving.
     pub(super) async fn get_records(&mut self, mut iterator: String) -> ReadStep {
@@ -113,7 +110,6 @@ impl ShardReader {
         ReadStep::Retry
     }
 
-    /// Collects the current inputs that determine the size of the next read.
     fn read_size(&self) -> ReadSize {
         ReadSize {
             forecast: self.forecast,

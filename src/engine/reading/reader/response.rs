@@ -45,8 +45,8 @@ pub(super) struct ReadResponse {
 }
 
 impl ReadResponse {
-    /// Converts the result of a GetRecords call for up to `limit` records into a `ReadResponse`. A missing next
-    /// iterator becomes `ReadCursor::End`, which `on_response` still has to confirm as the end of the shard.
+    /// A missing next iterator becomes `ReadCursor::End`, which `on_response` still has to confirm as the end of the
+    /// shard.
     pub(super) fn from_fetched(fetched: FetchedPage, limit: u32, requested_at: Instant) -> Self {
         let behind = response_lag(&fetched);
         let FetchedPage { records, next_iterator: next, children, .. } = fetched;
@@ -57,9 +57,6 @@ impl ReadResponse {
 }
 
 impl ShardReader {
-    /// Processes a response or event: checks for expired records, advances the cursor, updates the pacer and the
-    /// statistics, and builds the page.
-    ///
     /// `grant` is the budget reservation for the records. Returns `Retry` if the response is discarded or has nothing
     /// to deliver.
     pub(super) async fn on_response(&mut self, response: ReadResponse, grant: Option<ReadGrant>) -> ReadStep {
@@ -166,7 +163,6 @@ impl ShardReader {
         }
     }
 
-    /// Resets all failure streaks after a successful read, and reports the success to the subscription's health state.
     fn on_read_success(&mut self) {
         (self.failure_streak, self.expired_iterators, self.iterator_issued_at) =
             (ReadFailureStreak::default(), 0, Instant::now());
@@ -266,7 +262,6 @@ impl ShardReader {
     }
 }
 
-/// Returns how far a response is behind the tip of its shard, if the service reported a valid lag.
 pub(super) fn response_lag(fetched: &FetchedPage) -> Option<Duration> {
     fetched.millis_behind.and_then(|millis| u64::try_from(millis).ok()).map(Duration::from_millis)
 }

@@ -37,7 +37,6 @@ use crate::{
     util::backoff::exponential_backoff,
 };
 
-/// The purpose of a sink claim.
 #[derive(Clone, Debug)]
 pub(crate) enum SinkClaimMode {
     /// The claim fences older owners, and the sink's position determines where the reader starts.
@@ -54,11 +53,9 @@ pub(super) struct PendingSinkClaim {
     /// hide this, so the sink is queried before the claim, and the result is kept across retries. `None` until that
     /// query has succeeded.
     is_start_lost: Option<bool>,
-    /// The number of consecutive failed attempts.
     failures: u32,
 }
 
-/// The outcome of one attempt to claim the shard in the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SinkClaimOutcome {
     /// The reader may start.
@@ -97,8 +94,7 @@ impl ShardReader {
     }
 
     /// Makes one attempt at the pending sink claim, and reports a failure. Returns `Claimed` immediately if no claim is
-    /// pending. `SinkClaimOutcome::Failed` means that the claim must be retried, and `SinkClaimOutcome::LeaseGivenUp`
-    /// that the reader must stop.
+    /// pending.
     pub(super) async fn try_claim_sink(&mut self) -> SinkClaimOutcome {
         let (Some(pending_claim), Some(calls)) = (self.pending_claim.clone(), SinkCalls::for_shard(&self.shard)) else {
             return SinkClaimOutcome::Claimed;
@@ -406,7 +402,6 @@ fn warn_of_nothing_to_adopt(opening: &OpeningDecision<'_>, lineage: &LineageSnap
     }
 }
 
-/// Warns if the chosen start position may make the sink receive records a second time.
 fn warn_of_repeats(opening: &OpeningDecision<'_>, other_rows: &OtherSinkRows) {
     let OpeningDecision { sources, start, reason, .. } = opening;
     let positions_of = (!other_rows.other_consumers.is_empty()).then(|| other_rows.other_consumers.join(", "));
