@@ -19,16 +19,14 @@
 //! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
 //! records. The caller [removes](SubBatches::filter_queued) the records that must not be passed to the handler.
 
-use std::{mem, panic::resume_unwind, sync::Arc, thread, time::Duration};
+use std::{panic::resume_unwind, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{
-        BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult, SubBatchInfo, decide_batch_action,
-    },
+    batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult},
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
-    call_start::CallStart,
+    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, is_one_record, sink_stores_position},
     halving::PoisonSearch,
     item_queue::ItemQueue,
     search::{Search, SearchEvent, SearchHistory},
@@ -39,13 +37,7 @@ use crate::{
         batches::batch::Batch,
         calls::{handler_error::FailureClass, timeout_failure},
     },
-    config::{
-        position_sink::PositionSink,
-        redelivery::NackReason,
-        timing::{
-            ASSIGNMENT_RECHECK_INTERVAL, BATCH_CLONE_TIMEOUT, CLONE_RECHECK_INTERVAL, LATE_CLONE_RECHECK_INTERVAL,
-        },
-    },
+    config::{position_sink::PositionSink, redelivery::NackReason, timing::ASSIGNMENT_RECHECK_INTERVAL},
     delivery::{
         Delivery,
         step::{
@@ -73,18 +65,6 @@ enum BatchKind {
     Chunk,
 }
 
-/// How the last call ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CallResultKind {
-    /// The result is the same for all items.
-    WholeCall,
-    /// The handler listed the individual items that failed.
-    PerItem,
-    /// At least one item was rejected.
-    Rejection,
-    TimedOut,
-}
-
 /// The unsettled remainder of a batch, from which each handler call takes a sub-batch. Dropping this value nacks its
 /// records.
 pub(super) struct SubBatches<T> {
@@ -92,24 +72,10 @@ pub(super) struct SubBatches<T> {
     pub(super) first_shard: usize,
     kind: BatchKind,
     step: StepId,
-    /// The sub-batch of the current call, which is shared with the handler.
-    in_flight: Arc<Batch<T>>,
-    /// When the call for `in_flight` started.
-    call_start: CallStart,
-    last_result: CallResultKind,
-    /// Whether the last call would have been halved if it had had more items.
-    has_failed_alone: bool,
-    /// Whether the last call was for items that had failed alone before.
-    is_lone_retry: bool,
-    /// How often the call for the first record has been repeated since it failed alone, and how often it may be.
-    repeats: u32,
-    max_repeats: u32,
+    call: CurrentCall<T>,
     /// The result of the last call, until it has been recorded in `search`.
     search_event: Option<SearchEvent>,
     search: Search,
-    /// The action that is still to be applied to `in_flight`, and until when to wait for other clones of it to be
-    /// dropped.
-    pending_action: Option<(BatchAction, Instant)>,
     /// The records that failed, and the backoff before their next attempt. The backoff becomes `None` once it has
     /// started.
     retry: Option<(Batch<T>, Option<Duration>)>,
@@ -157,16 +123,9 @@ impl<T> SubBatches<T> {
             first_shard: batch.deliveries.first().map_or(0, |first| first.handle().key().shard),
             kind: BatchKind::SingleShard,
             step,
-            in_flight: Arc::default(),
-            call_start: CallStart::default(),
-            last_result: CallResultKind::WholeCall,
-            has_failed_alone: false,
-            is_lone_retry: false,
-            repeats: 0,
-            max_repeats: 0,
+            call: CurrentCall::new(),
             search_event: None,
             search: Search::default(),
-            pending_action: None,
             retry: None,
             retry_at: None,
             queued: batch.deliveries.into(),
@@ -234,12 +193,12 @@ impl<T> SubBatches<T> {
 
     /// Returns whether the call has ended, but cannot be settled because another task still holds its sub-batch.
     pub(super) fn is_held_by_handler(&self) -> bool {
-        self.pending_action.is_some()
+        self.call.is_unsettled()
     }
 
     /// Returns whether the handler rejected an item in the last call.
     pub(super) fn has_rejected(&self) -> bool {
-        self.last_result == CallResultKind::Rejection
+        self.call.last_result == CallResultKind::Rejection
     }
 
     /// Returns the size of the last call, if it has failed and is being halved.
@@ -249,12 +208,12 @@ impl<T> SubBatches<T> {
 
     /// Returns whether failed records wait here for their next attempt.
     pub(super) fn awaits_retry(&self) -> bool {
-        self.retry.is_some() && self.pending_action.is_none()
+        self.retry.is_some() && !self.call.is_unsettled()
     }
 
     /// Returns whether no item is left to call, retry or settle.
     pub(super) fn is_done(&self) -> bool {
-        self.queued.is_empty() && self.retry.is_none() && self.pending_action.is_none()
+        self.queued.is_empty() && self.retry.is_none() && !self.call.is_unsettled()
     }
 
     /// Returns whether a sub-batch that starts with `first` may be passed to the handler, which normally requires that
@@ -303,7 +262,7 @@ impl<T> SubBatches<T> {
             self.queued.push_front(sub_batch.deliveries);
             return SubBatchStep::AwaitEarlier(until);
         }
-        (self.retried_items, self.max_repeats) = (None, history.repeats());
+        (self.retried_items, self.call.max_repeats) = (None, history.repeats());
         self.start_call(sub_batch, capacity)
     }
 
@@ -324,11 +283,8 @@ impl<T> SubBatches<T> {
 
     /// Records the start of a call, and returns the step that shares `sub_batch` with the handler.
     fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
-        self.call_start = CallStart::now(self.step, &sub_batch.deliveries);
         self.overload.on_call_start(capacity, Instant::now());
-        self.is_lone_retry = sub_batch.deliveries.first().is_some_and(Delivery::has_failed_alone);
-        self.in_flight = Arc::new(sub_batch);
-        SubBatchStep::Call(Arc::clone(&self.in_flight))
+        SubBatchStep::Call(self.call.start(self.step, sub_batch))
     }
 
     /// Puts the record of a finished trial back into the queue. If the trial succeeded, this reports that the sink
@@ -336,7 +292,7 @@ impl<T> SubBatches<T> {
     fn end_trial(&mut self, trial: Batch<T>, outcome: TrialOutcome) {
         let retry = self.retry.as_mut().filter(|_| outcome == TrialOutcome::Succeeded);
         if let Some((_, delay)) = retry {
-            self.call_start.report_success(&trial.deliveries);
+            self.call.call_start.report_success(&trial.deliveries);
             *delay = None;
         }
         if let Some(trials) = &mut self.trials {
@@ -417,14 +373,7 @@ impl<T> SubBatches<T> {
             if !self.search.is_active() {
                 self.poison_search = PoisonSearch::default();
             }
-            if self.is_lone_retry {
-                history.on_retry(event);
-            }
-            match (mem::take(&mut self.repeats), event) {
-                (1.., SearchEvent::Written(_)) => history.on_passing_fault(),
-                (1.., SearchEvent::Failed { .. }) => history.on_repeats_failed(),
-                _ => {}
-            }
+            self.call.record(event, history);
         }
         delay
     }
@@ -456,10 +405,10 @@ impl<T> SubBatches<T> {
     /// Returns whether the batch gets no further call because its shard is leaving this instance. Such a batch does not
     /// wait for a slot or a delay, but is advanced so that its records are nacked.
     pub(super) fn is_leaving(&self) -> bool {
-        match (&self.pending_action, &self.retry) {
-            (Some(_), _) => false,
-            (None, Some((failed, _))) => !failed.assignment().allows_delivery(),
-            (None, None) => self.queued.first().is_some_and(|next| !next.handle().assignment().allows_new_work()),
+        match &self.retry {
+            _ if self.call.is_unsettled() => false,
+            Some((failed, _)) => !failed.assignment().allows_delivery(),
+            None => self.queued.first().is_some_and(|next| !next.handle().assignment().allows_new_work()),
         }
     }
 
@@ -475,51 +424,24 @@ impl<T> SubBatches<T> {
     /// Decides how to act on the handler's result, and stores that action for [`settle_call`](Self::settle_call).
     /// Returns whether at least one record succeeded.
     pub(super) fn on_handler_result(&mut self, result: HandlerResult) -> bool {
-        let deliveries = &self.in_flight.deliveries;
-        if let Some(trials) = self.trials.as_mut().filter(|_| !self.in_flight.is_trial) {
+        if let Some(trials) = self.trials.as_mut().filter(|_| !self.call.sub_batch().is_trial) {
             trials.request(if let Ok(HandlerResponse::Settle(_, trial)) = &result { *trial } else { None });
         }
         // A new batch that is `unavailable` is halved once, because nacked records are not redelivered after a `take`.
         // With `in_order` this is unnecessary, since failed records stay here for their retry.
         let is_first = !self.is_halved && self.ordered_sink.is_none();
-        let info = SubBatchInfo {
-            len: deliveries.len(),
-            can_halve: deliveries.len() > 1
-                && !(sink_stores_position(&self.in_flight) && is_one_record(&self.in_flight)),
-            halves_if_unavailable: result.is_err() && (is_first || deliveries.iter().any(Delivery::is_redelivery)),
-            has_last_retry: deliveries.iter().any(Delivery::is_last_retry),
-        };
-        let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
-        self.has_failed_alone = matches!(
-            result,
-            Ok(HandlerResponse::Failed(FailureClass::Nack(nack), _)) | Err((FailureClass::Nack(nack), _))
-                if nack != Nack::Unavailable
-        );
         // A built-in sink tells a row's error from a passing fault itself.
-        let may_repeat = !info.can_halve && self.repeats < self.max_repeats && self.trials.is_none();
-        let action = match result {
-            Err((FailureClass::Nack(Nack::Retry(None)), _)) if may_repeat => {
-                self.repeats += 1;
-                BatchAction::RetryNow
-            }
-            result => decide_batch_action(info, result),
-        };
-        self.last_result = if action.has_rejected() {
-            CallResultKind::Rejection
-        } else if is_per_item {
-            CallResultKind::PerItem
-        } else {
-            CallResultKind::WholeCall
-        };
-        self.pending_action.insert((action, Instant::now() + BATCH_CLONE_TIMEOUT)).0.has_succeeded()
+        self.call.finish(result, FailureOptions { halves_if_unavailable: is_first, may_repeat: self.trials.is_none() })
     }
 
     /// Treats a panic in the handler as a failure of the whole call, or rethrows the panic if it is fatal (A15).
     pub(super) fn on_panic(&mut self, panic: PanicPayload) {
         // A built-in sink catches the panics of the user's function itself. Any other panic in it is not caused by a
         // record, so rethrow it.
-        let (Some(first), None) = (self.in_flight.deliveries.first(), &self.trials) else { resume_unwind(panic) };
-        let reason = panic_reason(first, self.in_flight.deliveries.last(), panic);
+        let (Some(first), None) = (self.call.sub_batch().deliveries.first(), &self.trials) else {
+            resume_unwind(panic)
+        };
+        let reason = panic_reason(first, self.call.sub_batch().deliveries.last(), panic);
         self.on_handler_result(Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason)));
     }
 
@@ -528,43 +450,19 @@ impl<T> SubBatches<T> {
     pub(super) fn on_timeout(&mut self, limit: Duration) {
         let (class, reason) = timeout_failure(limit);
         self.on_handler_result(Ok(HandlerResponse::Failed(class, reason)));
-        self.last_result = CallResultKind::TimedOut;
+        self.call.last_result = CallResultKind::TimedOut;
     }
 
     /// Applies the pending action to the last call's sub-batch, once no other task holds a clone of it. Returns how
-    /// long to wait before calling this again if a clone still exists, and otherwise `None`. If the handler keeps its
-    /// clone beyond `BATCH_CLONE_TIMEOUT`, the records are left to be settled when that clone is dropped.
-    ///
-    /// In three cases this waits for the clone without a time limit, unless the records are superseded:
-    ///
-    /// - The call failed under `in_order`, so later records must not start.
-    /// - The sink refused items, and dropping them would use an attempt.
-    /// - The call timed out. A blocking write outlives its call, and letting it drop the rows would use an attempt of
-    ///   every row, or acknowledge them under `ack_on_drop`.
+    /// long to wait before calling this again if a clone still exists, and otherwise `None`.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
-        let (action, until) = self.pending_action.take()?;
+        let reclaimed = self.call.reclaim(self.ordered_sink.is_some())?;
         self.acceptance = Some(SinkAcceptance::Unknown);
-        let mut sub_batch = match Arc::try_unwrap(mem::take(&mut self.in_flight)) {
-            Ok(sub_batch) => sub_batch,
-            Err(shared) => {
-                let is_within_grace = Instant::now() < until;
-                let has_timed_out = self.last_result == CallResultKind::TimedOut;
-                let is_needed =
-                    self.ordered_sink.is_some() && action.has_failed() || action.is_overloaded() || has_timed_out;
-                let is_valid = |item: &Delivery<T>| item.handle().assignment() != Assignment::Revoked;
-                let blocks = is_needed && shared.deliveries.iter().any(is_valid);
-                if is_within_grace || blocks {
-                    (self.in_flight, self.pending_action) = (shared, Some((action, until)));
-                    return Some(if is_within_grace { CLONE_RECHECK_INTERVAL } else { LATE_CLONE_RECHECK_INTERVAL });
-                }
+        let (action, mut sub_batch) = match reclaimed {
+            Reclaimed::Owned(action, sub_batch) => (action, sub_batch),
+            Reclaimed::Shared(recheck_after) => return Some(recheck_after),
+            Reclaimed::LeftToHandler => {
                 self.search.reset();
-                let last = shared.deliveries.last()?.handle();
-                if action.has_succeeded() {
-                    self.call_start.report_success(&shared.deliveries);
-                }
-                if sink_stores_position(&shared) {
-                    last.report(StepEvent::KeptBySink);
-                }
                 return None;
             }
         };
@@ -592,7 +490,7 @@ impl<T> SubBatches<T> {
                 self.poison_search.on_halved();
                 self.search_event = Some(SearchEvent::Halved {
                     sent: sub_batch.len(),
-                    has_timed_out: self.last_result == CallResultKind::TimedOut,
+                    has_timed_out: self.call.last_result == CallResultKind::TimedOut,
                 });
                 self.queued.push_front(sub_batch.deliveries);
             }
@@ -622,7 +520,7 @@ impl<T> SubBatches<T> {
             return;
         };
         if self.kind == BatchKind::Chunk
-            && self.last_result == CallResultKind::WholeCall
+            && self.call.last_result == CallResultKind::WholeCall
             && let Some(BatchItemOutcome::Failed(_, reason)) = item_outcomes.first()
         {
             report_batch_nack(&mut sub_batch.deliveries, reason);
@@ -656,7 +554,7 @@ impl<T> SubBatches<T> {
             }
         }
         // Report the success after the failures, so that the failures do not count towards an outage.
-        self.call_start.report_success(&done);
+        self.call.call_start.report_success(&done);
         if let Some((last, _)) =
             to_retry.last().filter(|(last, _)| !done.is_empty() && last.stage() == ResequenceStage::SINK)
         {
@@ -695,7 +593,7 @@ impl<T> SubBatches<T> {
             None => RetryLocation::Subscription,
         };
         let attempt = delivery.attempt();
-        delivery.set_failed_alone(self.has_failed_alone);
+        delivery.set_failed_alone(self.call.has_failed_alone);
         let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
         if is_poison && may_be_poison {
             delivery.mark_suspect(self.step);
@@ -759,22 +657,8 @@ impl<T> Drop for SubBatches<T> {
             failed.into_iter().for_each(Delivery::nack);
         }
         self.queued = ItemQueue::default();
-        if let Ok(sub_batch) = Arc::try_unwrap(mem::take(&mut self.in_flight))
-            && !thread::panicking()
-        {
-            drop(Buffered::new(sub_batch));
-        }
+        self.call.cancel();
     }
-}
-
-/// Returns whether all items of this sub-batch belong to the same record.
-fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {
-    sub_batch.deliveries.windows(2).all(|pair| pair[0].handle().key() == pair[1].handle().key())
-}
-
-/// Returns whether this sub-batch goes to a sink that stores its position.
-fn sink_stores_position<T>(sub_batch: &Batch<T>) -> bool {
-    sub_batch.deliveries.first().is_some_and(|first| first.stage() == ResequenceStage::SINK)
 }
 
 /// Starts the next attempt of each failed record, and returns the records to retry.

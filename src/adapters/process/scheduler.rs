@@ -1,0 +1,340 @@
+//! Decides which batches of `process` have a call running, and when the others get their next call.
+
+use std::{
+    collections::{HashMap, HashSet, VecDeque},
+    pin::Pin,
+    sync::{Arc, Mutex},
+    task::{Context, Poll},
+};
+
+use futures::{Stream, stream::FuturesUnordered};
+use tokio::time::Instant;
+
+use super::{
+    batch_overload::SinkCapacity,
+    halving::HalvingThrottle,
+    handler_call::{Handler, HandlerCall},
+    part_retries::PartRetries,
+    search::SearchHistory,
+    sub_batches::{SubBatchStep, SubBatches, WriteLimits},
+};
+use crate::{
+    adapters::{
+        batches::{Batches, batch::Batch},
+        order::reorder_detector::ReorderDetector,
+        overload_queue::OverloadQueue,
+    },
+    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
+    delivery::{
+        Delivery,
+        step::{Buffered, RecordKey, ResequenceStage, ShardHandle, SinkId, StepEvent, StepId, WatchedCalls},
+    },
+    util::{mutex::lock, timer::Timer},
+};
+
+/// Starts the handler's calls, and holds the batches that are running or waiting for their next call.
+pub(super) struct BatchScheduler<T, F, Fut: Future> {
+    pub(super) handler: Handler<F, Fut>,
+    id: StepId,
+    pub(super) n: usize,
+    /// The current limits of a built-in sink, which changes them after a conflict. `None` for a user's handler. Only a
+    /// built-in sink accepts [trial batches](Batch::is_trial).
+    pub(super) builtin_sink_limits: Option<Arc<Mutex<WriteLimits>>>,
+    /// The serial numbers of the shards that have an unfinished batch. A shard is left out while that batch needs the
+    /// shard's next batch for a trial.
+    busy_shards: HashSet<usize>,
+    pub(super) running: FuturesUnordered<HandlerCall<T, Fut>>,
+    delayed: VecDeque<DelayedBatch<T>>,
+    /// The delayed batches that have lent their shard to a probe (B3).
+    behind_probes: Vec<DelayedBatch<T>>,
+    /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
+    /// during the backoff.
+    refused: OverloadQueue<(usize, SubBatches<T>)>,
+    capacity: SinkCapacity,
+    halving_throttle: HalvingThrottle,
+    /// The shards in which a record had to be nacked under `in_order`, each with that record. Later batches of the same
+    /// generation must not start.
+    blocked_shards: HashMap<usize, RecordKey>,
+    retries: PartRetries<T>,
+    /// The shards whose next call has just been postponed until earlier records, which are held elsewhere, are settled.
+    shards_awaiting_earlier: Vec<usize>,
+    /// What the searches of each shard have shown. A shard without a failure has no entry between its batches.
+    histories: HashMap<usize, SearchHistory>,
+    sink_id: SinkId,
+    /// Whether all batches keep their order. Otherwise only resequenced batches do.
+    pub(super) is_in_order: bool,
+    /// Warns if records arrive out of order. Set by `in_order`, unless `group_by` reorders the records on purpose.
+    pub(super) reorder_detector: Option<ReorderDetector>,
+    /// The shard of the most recent batch, which gives access to the subscription's settings.
+    pub(super) last_shard: Option<ShardHandle>,
+    /// When to check for shards that are leaving.
+    recheck_at: Option<Instant>,
+    timer: Timer,
+}
+
+/// A batch that waits, without holding a slot, for its next call.
+struct DelayedBatch<T> {
+    shard: usize,
+    sub_batches: SubBatches<T>,
+    until: Instant,
+}
+
+impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
+    pub(super) fn new(handler: Handler<F, Fut>, n: usize) -> Self {
+        Self {
+            handler,
+            id: StepId::unique(),
+            n: n.max(1),
+            busy_shards: HashSet::new(),
+            running: FuturesUnordered::new(),
+            delayed: VecDeque::new(),
+            behind_probes: Vec::new(),
+            refused: OverloadQueue::new(),
+            capacity: SinkCapacity::default(),
+            halving_throttle: HalvingThrottle::default(),
+            blocked_shards: HashMap::new(),
+            retries: PartRetries::new(),
+            shards_awaiting_earlier: Vec::new(),
+            histories: HashMap::new(),
+            sink_id: SinkId::unique(),
+            is_in_order: false,
+            reorder_detector: None,
+            builtin_sink_limits: None,
+            last_shard: None,
+            recheck_at: None,
+            timer: Timer::default(),
+        }
+    }
+
+    /// Drops the running calls and all waiting batches and parts, which nacks their unsettled records. Called when the
+    /// `process` step ends or is dropped.
+    pub(super) fn cancel(&mut self) {
+        self.running.clear();
+        self.delayed.clear();
+        self.behind_probes.clear();
+        self.refused.clear();
+        self.retries.clear();
+    }
+}
+
+impl<T, F, Fut> BatchScheduler<T, F, Fut>
+where
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future,
+{
+    /// Returns the current limits of a built-in sink, or else `n` concurrent calls of any size.
+    pub(super) fn limits(&self) -> WriteLimits {
+        self.builtin_sink_limits
+            .as_ref()
+            .map_or(WriteLimits { max_shards: self.n, max_items: usize::MAX }, |limits| *lock(limits))
+    }
+
+    pub(super) fn taken_slots(&self) -> usize {
+        self.running.len() + self.refused.len()
+    }
+
+    pub(super) fn has_free_slot(&self) -> bool {
+        self.taken_slots() < self.limits().max_shards
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.taken_slots() == 0 && self.delayed.is_empty()
+    }
+
+    /// Starts processing a new batch. If a delayed batch of the same shard needs records for a trial, the new batch is
+    /// appended to the delayed batch. If the shard is leaving, or is blocked by a nacked record, the batch is nacked
+    /// instead.
+    pub(super) fn start(&mut self, batch: Batch<T>) {
+        let Some(first) = batch.deliveries.first() else { return };
+        let key = first.handle().key();
+        if first.is_probe() {
+            return self.start_probe(key.shard, batch);
+        }
+        if !first.handle().assignment().allows_new_work()
+            || self.blocked_shards.get(&key.shard).is_some_and(|failed| failed.shares_generation(&key))
+        {
+            return drop(Buffered::new(batch));
+        }
+        first.handle().report(StepEvent::BatchStarted);
+        self.last_shard = Some(first.handle().clone());
+        // A batch for an exactly-once sink has passed a resequencer, so its order needs no check.
+        if let Some(detector) = &mut self.reorder_detector
+            && first.stage() != ResequenceStage::SINK
+        {
+            batch.deliveries.iter().for_each(|delivery| detector.record_start(0, delivery));
+        }
+        self.blocked_shards.remove(&key.shard);
+        self.busy_shards.insert(key.shard);
+        let delayed = self.delayed.iter().position(|delayed| delayed.shard == key.shard);
+        let batch = match delayed.and_then(|index| self.delayed.remove(index)) {
+            Some(DelayedBatch { mut sub_batches, .. }) => match sub_batches.append(batch) {
+                Ok(()) => return self.advance(key.shard, sub_batches),
+                Err(batch) => batch,
+            },
+            None => batch,
+        };
+        let is_ordered = self.is_in_order || batch.deliveries.iter().any(Delivery::is_resequenced);
+        let ordered_sink = is_ordered.then_some(self.sink_id);
+        self.advance(key.shard, SubBatches::new(batch, self.id, ordered_sink, self.builtin_sink_limits.is_some()));
+    }
+
+    /// Returns the index in `delayed` of the shard's batch, if its failed records wait for their next attempt.
+    fn find_retrying(&self, shard: usize) -> Option<usize> {
+        self.delayed.iter().position(|delayed| delayed.shard == shard && delayed.sub_batches.awaits_retry())
+    }
+
+    /// Returns whether the batch that starts with `first` may be taken. A probe may run between the attempts of failed
+    /// records, since it is older than they are.
+    pub(super) fn is_shard_free(&self, first: &Delivery<T>) -> bool {
+        let shard = first.handle().key().shard;
+        !self.busy_shards.contains(&shard) || first.is_probe() && self.find_retrying(shard).is_some()
+    }
+
+    /// Starts the call for a probe, which has a batch of its own. The shard's failed records wait until it has ended.
+    #[cold]
+    fn start_probe(&mut self, shard: usize, probe: Batch<T>) {
+        if probe.deliveries.iter().any(Delivery::is_outdated_probe) {
+            return drop(Buffered::new(probe));
+        }
+        let retrying = self.find_retrying(shard).and_then(|index| self.delayed.remove(index));
+        self.behind_probes.extend(retrying);
+        self.busy_shards.insert(shard);
+        self.advance(shard, SubBatches::new(probe, self.id, None, false));
+    }
+
+    /// Settles the batch's last call, and takes the next step: calls the handler with the next sub-batch, queues the
+    /// batch until a delay or backoff has elapsed, or frees the shard for its next batch.
+    fn advance(&mut self, shard: usize, mut sub_batches: SubBatches<T>) {
+        let now = Instant::now();
+        if let Some(delay) = sub_batches.settle_call() {
+            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now + delay });
+        }
+        if let Some((failed, delay)) = sub_batches.take_failed() {
+            self.retries.add(failed, delay);
+        }
+        let history = self.histories.entry(shard).or_default();
+        let overload_delay = sub_batches.record_result(&mut self.capacity, history, now);
+        let history = *history;
+        if let Some(delay) = overload_delay {
+            return self.refused.add((shard, sub_batches), delay, now);
+        }
+        if !self.has_free_slot() && !sub_batches.is_leaving() {
+            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now });
+        }
+        if sub_batches.is_searching_for_poison()
+            && let Err(until) = self.halving_throttle.admit(now)
+        {
+            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
+        }
+        let max_items = self.limits().max_items;
+        match sub_batches.next_step(max_items, &mut self.capacity, &history) {
+            SubBatchStep::Call(sub_batch) => {
+                let first = sub_batch.deliveries.first().filter(|_| self.handler.timeout.is_none());
+                let watch = first.map(|first| WatchedCalls::new(first.handle(), false));
+                self.running.push(self.handler.start(sub_batches, sub_batch, watch));
+            }
+            SubBatchStep::Delay(delay) => {
+                if sub_batches.wants_later_records(max_items) {
+                    self.busy_shards.remove(&shard);
+                }
+                self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now + delay });
+            }
+            SubBatchStep::AwaitEarlier(until) => {
+                self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
+                self.shards_awaiting_earlier.push(shard);
+            }
+            SubBatchStep::Done => {
+                if history == SearchHistory::default() {
+                    self.histories.remove(&shard);
+                }
+                match self.behind_probes.iter().position(|delayed| delayed.shard == shard) {
+                    Some(index) => self.delayed.push_back(self.behind_probes.remove(index)),
+                    None => _ = self.busy_shards.remove(&shard),
+                }
+            }
+            SubBatchStep::BlockShard(record) => {
+                self.blocked_shards.insert(shard, record);
+                self.busy_shards.remove(&shard);
+            }
+        }
+    }
+
+    /// Records the result of a finished call, and advances its batch. After a success, a batch that the sink has been
+    /// refusing for a long time may be retried first, so that new batches cannot starve it.
+    pub(super) fn finish_call(&mut self, shard: usize, sub_batches: SubBatches<T>, has_succeeded: bool, now: Instant) {
+        self.retries.on_call_result(has_succeeded, now);
+        if has_succeeded {
+            self.halving_throttle = HalvingThrottle::default();
+            // Paced batches already take turns, and an early retry would cost a batch its place.
+            if self.capacity.pacer.items_per_turn().is_none()
+                && let Some((other, mut refused)) = self.refused.pop_early_retry(now)
+            {
+                refused.on_early_retry(now);
+                self.retry_refused(other, refused, now);
+            }
+        }
+        self.advance(shard, sub_batches);
+    }
+
+    /// Retries a batch that an overloaded sink has refused, in the slot that the batch has kept.
+    fn retry_refused(&mut self, shard: usize, mut sub_batches: SubBatches<T>, now: Instant) {
+        sub_batches.recheck_refused(now);
+        self.advance(shard, sub_batches);
+    }
+
+    /// Nacks the waiting records of shards that are leaving, and resumes the refused batches, failed parts and delayed
+    /// batches that are due.
+    pub(super) fn resume_due<S, E>(&mut self, mut batches: Pin<&mut Batches<S, T, E>>, now: Instant)
+    where
+        S: Stream<Item = Result<Delivery<T>, E>>,
+    {
+        if self.recheck_at.take_if(|at| *at <= now).is_some() {
+            batches.as_mut().nack_leaving();
+            self.retries.nack_leaving();
+            self.resume_delayed(|_, batch| batch.sub_batches.is_leaving());
+        }
+        let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
+        while let Some((shard, sub_batches)) =
+            self.refused.pop_due(now, |end| self.capacity.pacer.retry_time(end), ends_early)
+        {
+            self.retry_refused(shard, sub_batches, now);
+        }
+        self.retries.take_due(now, |part| batches.as_mut().retry(part));
+        self.resume_delayed(|this, batch| batch.until <= now && this.has_free_slot());
+        self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
+    }
+
+    /// Advances the delayed batches that satisfy `predicate`. The other delayed batches keep their order. A delayed
+    /// batch waits for its next handler call without holding a slot, for example during a retry backoff.
+    fn resume_delayed(&mut self, predicate: impl Fn(&Self, &DelayedBatch<T>) -> bool) {
+        for _ in 0..self.delayed.len() {
+            match self.delayed.pop_front() {
+                Some(batch) if predicate(self, &batch) => {
+                    self.busy_shards.insert(batch.shard);
+                    self.advance(batch.shard, batch.sub_batches);
+                }
+                other => self.delayed.extend(other),
+            }
+        }
+    }
+
+    /// Waits until a delay or backoff has elapsed, until it is time to check for leaving shards, or until `deadline`.
+    /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
+    pub(super) fn poll_timer(
+        &mut self,
+        cx: &mut Context<'_>,
+        has_waiting: bool,
+        deadline: Option<Instant>,
+        now: Instant,
+    ) -> Poll<()> {
+        let backoff_end = self.refused.due_at(|end| self.capacity.pacer.retry_time(end));
+        let due = [self.retries.due_at(), backoff_end, deadline].into_iter().flatten().min();
+        if !has_waiting && self.delayed.is_empty() && due.is_none() {
+            return Poll::Pending;
+        }
+        let recheck_at = *self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK_INTERVAL);
+        let delay_ends = self.delayed.iter().filter(|_| self.has_free_slot()).map(|batch| batch.until);
+        let at = delay_ends.chain(due).fold(recheck_at, Instant::min);
+        self.timer.poll(at, cx)
+    }
+}
