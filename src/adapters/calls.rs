@@ -273,7 +273,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                                 self.executor.release_queue(queue);
                                 continue;
                             }
-                            delivery.set_shuffled(queue.is_none() && self.executor.keys.may_reorder(&delivery));
+                            delivery
+                                .set_shuffled(queue.is_none() && self.executor.dispatcher.keys.may_reorder(&delivery));
                             let finished = finish(delivery, value);
                             self.executor.release_queue(queue);
                             return Poll::Ready(Some(Ok(finished)));
@@ -311,7 +312,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
     /// Returns `Ready` once a failed or refused delivery may be due for another call. The step waits on this when it
     /// has nothing else to do, and then calls `restart_due`.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.retries.is_empty() && self.retries.poll_due(self.executor.has_slot(), cx).is_ready() {
+        if !self.retries.is_empty() && self.retries.poll_due(self.executor.dispatcher.has_slot(), cx).is_ready() {
             return Poll::Ready(());
         }
         self.refused.poll_due(cx)
@@ -345,7 +346,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         match class {
             FailureClass::Nack(nack) => self.nack(delivery, retry_state.saved_attempts, (nack, reason), queue),
             FailureClass::Overloaded(retry_after) => {
-                let slot = self.executor.hold_slot(&delivery, queue);
+                let slot = self.executor.dispatcher.hold_slot(&delivery, queue);
                 self.refused.add(delivery, slot, retry_state, (reason, retry_after));
             }
         }
@@ -389,11 +390,11 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         let now = Instant::now();
         let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state);
         self.refused.restart_due(&mut self.executor, &mut call);
-        while let Some(due) = self.retries.pop_due(self.executor.has_slot(), now) {
+        while let Some(due) = self.retries.pop_due(self.executor.dispatcher.has_slot(), now) {
             match due {
                 DueRetry::Restart(delivery, saved_attempts, queue) => {
                     let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
-                    self.executor.retry(delivery, retry_state, queue, &mut call);
+                    self.executor.dispatcher.retry(delivery, retry_state, queue, &mut call);
                 }
                 DueRetry::Nacked(queue) => self.executor.release_queue(queue),
             }

@@ -82,7 +82,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn in_key_order(mut self) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.executor.keys.queue_by = QueueBy::PartitionKey;
+            pipeline.calls.executor.dispatcher.keys.queue_by = QueueBy::PartitionKey;
         }
         self
     }
@@ -103,7 +103,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// ```
     pub fn max_waiting(mut self, max: usize) -> Self {
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.calls.executor.keys.max_waiting = max.max(1);
+            pipeline.calls.executor.dispatcher.keys.max_waiting = max.max(1);
         }
         self
     }
@@ -249,7 +249,10 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle")
             .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
-            .field("running", &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.executor.running_count()))
+            .field(
+                "running",
+                &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.executor.dispatcher.running_count()),
+            )
             .finish_non_exhaustive()
     }
 }

@@ -107,7 +107,7 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for MapRetrying<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MapRetrying")
             .field("source", &self.source)
-            .field("running", &self.calls.executor.running_count())
+            .field("running", &self.calls.executor.dispatcher.running_count())
             .field("retries", &self.calls.retries.len())
             .finish_non_exhaustive()
     }

@@ -60,7 +60,7 @@ impl<T> RefusedItem<T> {
             nack_unstarted(delivery);
         } else if let Some(delivery) = self.overload.expire_if_too_old(delivery, now) {
             let retry_state = StepRetryState { saved_attempts: self.saved_attempts, overload: Some(self.overload) };
-            return work.restart_in_slot(self.slot, delivery, retry_state, call);
+            return work.dispatcher.restart_in_slot(self.slot, delivery, retry_state, call);
         }
         work.free_slot(self.slot);
     }

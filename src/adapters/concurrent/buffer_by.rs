@@ -74,7 +74,7 @@ impl<Fut: Future> Future for KeyedCall<Fut> {
 #[pinned_drop]
 impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
     fn drop(self: Pin<&mut Self>) {
-        self.project().executor.nack_waiting();
+        self.project().executor.dispatcher.nack_waiting();
     }
 }
 
@@ -100,7 +100,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     /// keys the step finds. Each waiting delivery counts against
     /// [`max_buffered_bytes`](crate::KinesisStream::max_buffered_bytes).
     pub fn max_waiting(mut self, max: usize) -> Self {
-        self.executor.keys.max_waiting = max.max(1);
+        self.executor.dispatcher.keys.max_waiting = max.max(1);
         self
     }
 
@@ -160,8 +160,8 @@ impl<S: fmt::Debug, T, F, Fut> fmt::Debug for BufferBy<S, T, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BufferBy")
             .field("source", &self.source)
-            .field("running", &self.executor.running_count())
-            .field("waiting", &self.executor.waiting_count())
+            .field("running", &self.executor.dispatcher.running_count())
+            .field("waiting", &self.executor.dispatcher.waiting_count())
             .finish_non_exhaustive()
     }
 }
