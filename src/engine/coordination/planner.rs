@@ -14,6 +14,7 @@
 //! Read [`io`] first, then this file. The planner's state is in [`stream`], [`table`] with [`ownership`], and
 //! [`resets`]. A [`pass`] reads that state through a [`pass_context`], and uses these modules to decide:
 //!
+//! - [`row_checks`]: whether the rows are safe to act on.
 //! - [`takes`]: which shards to open, and at which positions.
 //! - [`rebalancer`]: which shards to hand over, and which to request.
 //! - [`first_start`]: where a shard without a row opens under `latest` and `ago`.
@@ -22,7 +23,7 @@
 //! - [`schedule`] and [`pass_limiter`]: when to list the shards, and how soon a requested pass may start.
 //! - [`activity`]: whether a cheaper, eventually consistent read is enough.
 //! - [`peer_wait`]: how long a bounded read waits for other instances.
-//! - [`start_decision`]: whether `subscribe` returns, waits or fails.
+//! - [`startup`] and [`start_decision`]: whether `subscribe` returns, waits or fails.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -34,23 +35,23 @@ use tokio::time::{Duration, Instant};
 
 pub(crate) use self::io::{
     FleetGauges, ListingResult, LocalState, OpenOutcome, OpenPurpose, OpenStep, PlannerAction, PlannerInput,
-    ReaderPlan, StartDecision,
+    PlannerStart, ReaderPlan, StartDecision,
 };
 use self::{
     activity::FleetActivity,
-    name_collision::NameCollisionCheck,
     pass::{PassInfo, PassState},
     pass_context::PlannerState,
     pass_limiter::PassRateLimiter,
     peer_wait::PeerWait,
     rebalancer::Rebalancer,
-    resets::{PendingResets, RESET_TIMEOUT},
-    schedule::ListingSchedule,
-    stream::{NewerStreamCheck, ReadinessMap, StreamState},
+    resets::PendingResets,
+    row_checks::RowChecks,
+    schedule::{ListingSchedule, URGENT_PASS_INTERVAL},
+    startup::Startup,
+    stream::{ReadinessMap, StreamState},
     table::LeaseTable,
     takes::TakePlan,
     unowned::UnownedWarning,
-    unreadable::UnreadableRowReporter,
 };
 use crate::{
     config::settings::Settings,
@@ -59,8 +60,8 @@ use crate::{
         state::{context::SubscriptionIdentity, service::siblings::LeaseShares, shard::ShardView},
     },
     error::{KinesisError, chain::ErrorChain, service::StoreError, work::SubscriptionWork},
-    lease::{Consistency, Leases, StreamOrigin, is_same_stream},
-    position::{start::ResolvedStart, stop::StopPoint},
+    lease::{Consistency, Leases, is_same_stream},
+    position::start::ResolvedStart,
     types::id::ShardId,
 };
 
@@ -76,53 +77,18 @@ mod peer_wait;
 mod rebalancer;
 mod removed;
 mod resets;
+mod row_checks;
 mod schedule;
 mod start_decision;
+mod startup;
 mod stream;
 mod table;
 mod takes;
 mod unowned;
 mod unreadable;
 
-/// How long `subscribe` waits for the first listing and the first iterators from Kinesis (L5). A shard that opens later
-/// still starts at the position where it would have opened on time.
-const FIRST_PASS_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A shard whose reader gave up is retried after the next listing, which is scheduled within this delay.
 const GIVE_UP_RETRY_DELAY: Duration = Duration::from_secs(10);
-
-/// The maximum interval between two passes while `subscribe` or a seek is waiting. The lease store's own retries come
-/// in addition.
-const URGENT_PASS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The minimum interval between table reads while this instance awaits a hand-over. It equals the shortest renewal
-/// interval that can be configured.
-const MIN_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum interval between table reads while this instance awaits a hand-over. It equals the default renewal
-/// interval.
-const MAX_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The progress of the subscription's startup. `subscribe` returns when the phase becomes `Running`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StartupPhase {
-    /// The first pass is waiting for the first listing of the shards.
-    AwaitsListing,
-    /// The first pass started at this time, and `subscribe` is still waiting.
-    Starting(Instant),
-    Running,
-}
-
-/// The stream and the start positions with which a planner is created.
-#[derive(Debug)]
-pub(crate) struct PlannerStart {
-    /// When the stream was created, in Unix milliseconds.
-    pub(crate) created: Option<i64>,
-    pub(crate) origin: Option<StreamOrigin>,
-    pub(crate) initial: ResolvedStart,
-    pub(crate) forced: Option<ResolvedStart>,
-    /// The stop of a bounded read, and the service's time at its start, in Unix milliseconds.
-    pub(crate) stop: Option<(StopPoint, i64)>,
-}
 
 /// The state machine that decides which shards this instance opens, requests and hands over.
 ///
@@ -131,8 +97,7 @@ pub(crate) struct PlannerStart {
 #[derive(Debug)]
 pub(crate) struct Planner {
     state: PlannerState,
-    started_at: Instant,
-    phase: StartupPhase,
+    startup: Startup,
     pass: PassState,
     pass_info: PassInfo,
     /// Whether a shard ended, or a listing showed something new, since the last pass started.
@@ -145,24 +110,21 @@ pub(crate) struct Planner {
     /// `None` unless this is a bounded read.
     peer_wait: Option<PeerWait>,
     activity: FleetActivity,
-    newer_stream: NewerStreamCheck,
+    checks: RowChecks,
     resets: PendingResets,
     listings: ListingSchedule,
     pass_limiter: PassRateLimiter,
     unowned_warning: UnownedWarning,
-    origin: Option<StreamOrigin>,
-    name_collision: NameCollisionCheck,
-    unreadable: UnreadableRowReporter,
     actions: VecDeque<PlannerAction>,
 }
 
 impl Planner {
     /// Creates a planner whose first action is to list the shards.
     pub(crate) fn new(identity: SubscriptionIdentity, settings: Settings, starts: PlannerStart, now: Instant) -> Self {
+        let startup = Startup::new(now);
         let mut planner = Self {
-            started_at: now,
-            phase: StartupPhase::AwaitsListing,
-            pass: PassState::Scheduled(now + FIRST_PASS_TIMEOUT),
+            startup,
+            pass: PassState::Scheduled(startup.deadline()),
             pass_info: PassInfo::new(now, now),
             has_new_shards: false,
             has_requested: false,
@@ -170,14 +132,11 @@ impl Planner {
             rebalancer: Rebalancer::default(),
             peer_wait: starts.stop.map(|(stop, started_at)| PeerWait::new(stop, started_at)),
             activity: FleetActivity::default(),
-            newer_stream: NewerStreamCheck::default(),
+            checks: RowChecks::new(starts.origin),
             resets: PendingResets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
             pass_limiter: PassRateLimiter::new(settings.renew_interval / 2, now),
             unowned_warning: UnownedWarning::default(),
-            origin: starts.origin,
-            name_collision: NameCollisionCheck::default(),
-            unreadable: UnreadableRowReporter::default(),
             actions: VecDeque::new(),
             state: PlannerState {
                 stream: StreamState::new(starts.created, starts.initial),
@@ -205,7 +164,7 @@ impl Planner {
     /// Returns whether startup is complete and no pass is in progress, so that the planner accepts requests for a
     /// listing or a pass.
     pub(crate) fn is_idle(&self) -> bool {
-        self.phase == StartupPhase::Running && matches!(self.pass, PassState::Scheduled(_))
+        self.startup.is_over() && matches!(self.pass, PassState::Scheduled(_))
     }
 
     /// Returns whether the planner accepts a seek: it is idle, and no other seek is in progress.
@@ -282,7 +241,7 @@ impl Planner {
     /// Queues a listing of the shards, and records it as in flight.
     fn start_listing(&mut self) {
         self.listings.on_started();
-        self.newer_stream.on_listing_started();
+        self.checks.newer_stream.on_listing_started();
         self.actions.push_back(PlannerAction::ListShards);
     }
 
@@ -307,7 +266,7 @@ impl Planner {
         }
         if created.is_some() {
             self.state.stream.created = self.state.stream.created.or(created);
-            self.newer_stream.on_creation_time_checked();
+            self.checks.newer_stream.on_creation_time_checked();
         }
         let previous_changes = self.state.stream.shards.change_count();
         if let Some(shards) = shards {
@@ -357,18 +316,11 @@ impl Planner {
     ///
     /// Requested passes are rate limited, unless there are new shards to read, which never wait.
     fn start_pass_if_due(&mut self, mut due_at: Instant, is_pass_requested: bool, now: Instant) {
-        match self.phase {
-            StartupPhase::AwaitsListing if is_pass_requested || now >= due_at => {
-                if !is_pass_requested {
-                    tracing::warn!("the first listing of the shards takes long, so they open later");
-                }
-                (self.phase, due_at) = (StartupPhase::Starting(now), now);
-            }
-            StartupPhase::Running if is_pass_requested && self.has_new_shards => due_at = now,
-            StartupPhase::Running if is_pass_requested => {
-                due_at = self.pass_limiter.try_acquire(now).map_or_else(|to| to.min(due_at), |()| now);
-            }
-            _ => {}
+        if self.startup.begin_if_due(is_pass_requested, due_at, now) {
+            due_at = now;
+        } else if self.startup.is_over() && is_pass_requested {
+            let limited = if self.has_new_shards { Ok(()) } else { self.pass_limiter.try_acquire(now) };
+            due_at = limited.map_or_else(|to| to.min(due_at), |()| now);
         }
         if now >= due_at { self.start_pass(now) } else { self.pass = PassState::Scheduled(due_at) }
     }
@@ -376,7 +328,7 @@ impl Planner {
     /// Starts a pass, the planner's round of opening and requesting shards, by queuing a read of the lease table. The
     /// read is eventually consistent, and so cheaper, if recent passes have found nothing to do (E9).
     fn start_pass(&mut self, now: Instant) {
-        let triggered_at = if self.phase == StartupPhase::Running { now } else { self.listings.completed_at() };
+        let triggered_at = if self.startup.is_over() { now } else { self.listings.completed_at() };
         let consistency = self.activity.consistency();
         (self.pass, self.pass_info) = (PassState::Reading(consistency), PassInfo::new(triggered_at, now));
         self.has_new_shards = false;
@@ -403,7 +355,7 @@ impl Planner {
     /// cheaper reads of the lease table.
     fn has_nothing_to_do(&mut self, local: &LocalState) -> bool {
         let (ctx, mut takes) = (self.state.context(local), TakePlan::default());
-        let is_steady = self.phase == StartupPhase::Running && self.resets.is_idle() && activity::is_steady_state(ctx);
+        let is_steady = self.startup.is_over() && self.resets.is_idle() && activity::is_steady_state(ctx);
         let Some(readiness) = is_steady.then(|| self.readiness(local)).flatten() else { return false };
         takes.add_ready(ctx, &readiness, &self.resets);
         takes.is_empty()
@@ -446,40 +398,19 @@ impl Planner {
 
     /// Records freshly read rows, checks them for problems, and continues the pass with shard lookups if any are
     /// needed. Also initializes the stream state, once the first listing has arrived.
-    ///
-    /// The pass ends early if the rows belong to a stream elsewhere, suggest that the stream was recreated, or show
-    /// that this process must yield to another process with the same owner id (E4).
     fn apply_rows(&mut self, leases: Leases, local: &LocalState, now: Instant) {
         self.pass_info.follows_listing = self.listings.take_ended();
         self.state.table.observe(leases, local, self.pass_info.rows_requested_at, now);
-        if let Some(error) = name_collision::check_origin(self.state.context(local), self.origin.as_ref()) {
-            self.actions.push_back(PlannerAction::Fail(error));
+        if self.checks.run(&mut self.state, local, self.startup.is_over(), &mut self.actions).is_break() {
             return self.end_pass();
         }
-        if self.phase == StartupPhase::Running
-            && self.newer_stream.is_suspected(&self.state.table, self.state.stream.created)
-        {
-            self.actions.push_back(PlannerAction::CheckStream);
-            return self.end_pass();
-        }
-        let (stream, owner) = (Arc::clone(&self.state.identity.stream), Arc::clone(&self.state.identity.owner));
-        if let Some(row) = self.state.table.find_duplicate_owner(local) {
-            let duplicate_owner =
-                KinesisError::DuplicateOwner { stream, shard: row.key.shard.clone(), owner, epoch: row.epoch };
-            self.actions.push_back(PlannerAction::Fail(duplicate_owner));
-            return self.end_pass();
-        }
-        let ctx = self.state.context(local);
-        let collision_error = self.name_collision.check(ctx);
-        self.actions.push_back(PlannerAction::SetHeldBackError(unreadable::held_back_error(ctx).or(collision_error)));
-        self.actions.extend(self.unreadable.reports(ctx));
         // A listing from before this pass proves nothing about a shard whose row appeared since, so such a shard counts
         // as missing only from `now`.
         let listed_at =
             Some(self.listings.completed_at()).filter(|at| *at >= self.pass_info.triggered_at).unwrap_or(now);
         let was_initialized = self.state.stream.is_initialized();
         if self.state.stream.initialize(&self.state.table, &self.state.settings, listed_at) {
-            let error = KinesisError::StreamRecreated { stream };
+            let error = KinesisError::StreamRecreated { stream: Arc::clone(&self.state.identity.stream) };
             tracing::error!(
                 error = %ErrorChain(&error), "ignoring the checkpoints of the old stream; {}", name_collision::ADVICE
             );
@@ -545,12 +476,8 @@ impl Planner {
         }
         let (steps, unowned) = takes.drain_steps(ctx);
         self.unowned_warning.update(unowned, &self.state.settings, now);
-        let is_awaited = |shard: &&ShardId| {
-            let is_held = self.state.table.row(shard).is_some_and(|row| row.owner.is_some());
-            is_held && self.state.stream.held_by_others.contains(*shard) && !local.view(shard).was_opened()
-        };
-        let is_early = now < self.started_at + 2 * self.state.settings.lease_ttl;
-        let awaited = if is_early { takes.requestable.iter().filter(is_awaited).count() } else { 0 };
+        let is_early = now < self.startup.started_at + 2 * self.state.settings.lease_ttl;
+        let awaited = if is_early { takes.requestable.iter().filter(|shard| ctx.is_awaited(shard)).count() } else { 0 };
         let gauges = FleetGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() };
         self.actions.extend([
             PlannerAction::UpdateReadyShards(ready_shards),
@@ -571,14 +498,10 @@ impl Planner {
     /// Queues an `Open` action for `steps`. During startup, sets the deadline until which `subscribe` waits for each
     /// reader's first iterator (L5). Logs every checkpoint that a seek or a forced start overwrites.
     fn queue_open_steps(&mut self, mut steps: Vec<OpenStep>) {
-        let deadline = (self.phase != StartupPhase::Running).then(|| self.started_at + FIRST_PASS_TIMEOUT);
+        let deadline = (!self.startup.is_over()).then(|| self.startup.deadline());
         for step in &mut steps {
             step.reader.iter_mut().for_each(|reader| reader.startup_deadline = deadline);
-            let old = self.state.stream.checkpoint(&self.state.table, &step.shard.id);
-            if let (OpenPurpose::Reposition(_), Some(old)) = (step.purpose, old) {
-                let (shard, new) = (&step.shard.id, &step.position.checkpoint);
-                tracing::info!(%shard, %old, %new, "overwriting the checkpoint for a seek or a forced start");
-            }
+            step.log_overwrite(self.state.stream.checkpoint(&self.state.table, &step.shard.id));
         }
         self.actions.push_back(PlannerAction::Open(steps));
     }
@@ -648,8 +571,6 @@ impl Planner {
     }
 
     /// Reports how far a bounded read has come, and whether this instance has anything left to read.
-    ///
-    /// The two actions are ordered so that the stream never combines an outdated `true` with new progress.
     fn check_range(&mut self, local: &LocalState, now: Instant) {
         if self.peer_wait.is_none() {
             return;
@@ -662,12 +583,7 @@ impl Planner {
             return self.actions.push_back(PlannerAction::SetAllRead(false));
         };
         let ctx = self.state.context(local);
-        let progress = PlannerAction::SetRangeProgress(peer_wait.update(ctx, &readiness));
-        if !is_waiting && !peer_wait.needs_listing() && ctx.is_all_read(&readiness) {
-            self.actions.extend([progress, PlannerAction::SetAllRead(true)]);
-        } else {
-            self.actions.extend([PlannerAction::SetAllRead(false), progress]);
-        }
+        self.actions.extend(peer_wait.report(ctx, &readiness, is_waiting));
     }
 
     fn end_pass(&mut self) {
@@ -690,13 +606,8 @@ impl Planner {
         if self.pass_info.needs_retry {
             next = self.pass_limiter.try_acquire(now).map_or_else(|at| at.min(next), |()| now);
         }
-        if let StartupPhase::Starting(since) = self.phase {
-            let is_slow = now >= self.pass_info.rows_requested_at + self.state.settings.renew_interval;
-            let awaits_rows = self.resets.is_writing() && now < self.started_at + RESET_TIMEOUT;
-            let decision = match start_decision::decide(local.failures.iter().copied(), is_slow, now - since) {
-                StartDecision::Started if awaits_rows => StartDecision::Retry,
-                decision => decision,
-            };
+        let is_slow = now >= self.pass_info.rows_requested_at + self.state.settings.renew_interval;
+        if let Some(decision) = self.startup.decide(local, is_slow, self.resets.is_writing(), now) {
             self.actions.push_back(PlannerAction::ApplyStartDecision(decision));
             match decision {
                 StartDecision::Started => self.finish_startup(),
@@ -711,28 +622,20 @@ impl Planner {
     /// Marks the startup as complete. If no listing has arrived yet, adapts the start positions to a late listing, in
     /// which a closed shard may contain records from after the start.
     fn finish_startup(&mut self) {
-        self.phase = StartupPhase::Running;
+        self.startup.finish();
         if !self.state.stream.is_listed() {
             self.state.stream.start = self.state.stream.start.clone().for_late_listing();
         }
         self.resets.mark_listed_late();
     }
 
-    /// Returns the interval until the next read of the lease table.
-    ///
-    /// This is the renewal interval, or less while a seek is waiting or this instance awaits a hand-over. In the latter
-    /// case the interval follows the shortest TTL of the other owners, because an owner with a short TTL soon takes a
-    /// released shard back.
     fn read_interval(&self) -> Duration {
         let others = self.state.table.rows().filter(|row| !self.state.table.has_my_owner_id(row));
         let others_ttl = others
             .filter_map(|row| row.ttl)
             .min()
             .filter(|_| self.has_requested || self.state.table.awaits_hand_over());
-        let hand_over_interval =
-            others_ttl.map(|ttl| (ttl / 3).clamp(MIN_HAND_OVER_POLL_INTERVAL, MAX_HAND_OVER_POLL_INTERVAL));
-        let seek_interval = self.resets.is_seeking().then_some(URGENT_PASS_INTERVAL);
-        hand_over_interval.into_iter().chain(seek_interval).fold(self.state.settings.renew_interval, Duration::min)
+        schedule::read_interval(self.state.settings.renew_interval, others_ttl, self.resets.is_seeking())
     }
 }
 

@@ -19,13 +19,27 @@ use crate::{
         service::{ServiceFailure, StoreError},
         work::{Recovery, SubscriptionWork},
     },
-    lease::{Consistency, Lease, Leases, QuietMark, Take},
+    lease::{Consistency, Lease, Leases, QuietMark, StreamOrigin, Take},
     position::{
+        Checkpoint,
         marks::RepositionMark,
         start::{OpeningPosition, ResolvedStart},
+        stop::StopPoint,
     },
     types::id::ShardId,
 };
+
+/// The stream and the start positions with which a planner is created.
+#[derive(Debug)]
+pub(crate) struct PlannerStart {
+    /// When the stream was created, in Unix milliseconds.
+    pub(crate) created: Option<i64>,
+    pub(crate) origin: Option<StreamOrigin>,
+    pub(crate) initial: ResolvedStart,
+    pub(crate) forced: Option<ResolvedStart>,
+    /// The stop of a bounded read, and the service's time at its start, in Unix milliseconds.
+    pub(crate) stop: Option<(StopPoint, i64)>,
+}
 
 /// An event that the coordinator passes to the planner.
 #[derive(Debug)]
@@ -184,6 +198,15 @@ pub(crate) struct OpenStep {
     pub(crate) purpose: OpenPurpose,
     /// How to start the reader. `None` if the step only writes the row and then releases the lease.
     pub(crate) reader: Option<ReaderPlan>,
+}
+
+impl OpenStep {
+    pub(super) fn log_overwrite(&self, old: Option<&Checkpoint>) {
+        if let (OpenPurpose::Reposition(_), Some(old)) = (self.purpose, old) {
+            let (shard, new) = (&self.shard.id, &self.position.checkpoint);
+            tracing::info!(%shard, %old, %new, "overwriting the checkpoint for a seek or a forced start");
+        }
+    }
 }
 
 /// Why a shard is opened.

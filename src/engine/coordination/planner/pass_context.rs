@@ -46,6 +46,12 @@ pub(super) struct PassContext<'a> {
 }
 
 impl PassContext<'_> {
+    /// Returns whether another instance has held `shard` since this subscription started, so that it was never opened.
+    pub(super) fn is_awaited(&self, shard: &ShardId) -> bool {
+        let is_held = self.table.row(shard).is_some_and(|row| row.owner.is_some());
+        is_held && self.stream.held_by_others.contains(shard) && !self.local.view(shard).was_opened()
+    }
+
     /// Builds the conditional write that takes the lease of `shard`, provided that its row is still as last seen. If
     /// `checkpoint` is a timestamp, the same write stores it.
     pub(super) fn build_take(&self, shard: &ListedShard, checkpoint: Option<&Checkpoint>) -> Take {

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::time::Instant;
 
-use super::{pass_context::PassContext, stream::ReadinessMap};
+use super::{io::PlannerAction, pass_context::PassContext, stream::ReadinessMap};
 use crate::{
     engine::{coordination::lineage::ShardReadiness, state::job::RangeProgress},
     lease::{Lease, marks},
@@ -47,12 +47,28 @@ impl PeerWait {
     }
 
     /// Returns whether another instance has ended a shard whose children may be missing from the last listing.
-    pub(super) fn needs_listing(&self) -> bool {
+    fn needs_listing(&self) -> bool {
         self.unlisted_end_at.is_some()
     }
 
+    /// Returns the actions that report the progress, and whether this instance has read everything. They are ordered so
+    /// that the stream never combines an outdated `true` with new progress.
+    pub(super) fn report(
+        &mut self,
+        ctx: PassContext<'_>,
+        readiness: &ReadinessMap,
+        is_waiting: bool,
+    ) -> [PlannerAction; 2] {
+        let progress = PlannerAction::SetRangeProgress(self.update(ctx, readiness));
+        if !is_waiting && !self.needs_listing() && ctx.is_all_read(readiness) {
+            [progress, PlannerAction::SetAllRead(true)]
+        } else {
+            [PlannerAction::SetAllRead(false), progress]
+        }
+    }
+
     /// Compares the rows of a pass with those of the previous pass, and returns how far the shards have come.
-    pub(super) fn update(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap) -> RangeProgress {
+    fn update(&mut self, ctx: PassContext<'_>, readiness: &ReadinessMap) -> RangeProgress {
         let PassContext { stream, table, local, settings, .. } = ctx;
         let now = table.read_at;
         let rows = table.rows().map(|row| (row.key.shard.clone(), (row.checkpoint.clone(), row.epoch))).collect();

@@ -6,6 +6,30 @@ use tokio::time::{Duration, Instant};
 /// ended shard yet.
 const EAGER_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The maximum interval between two passes while `subscribe` or a seek is waiting. The lease store's own retries come
+/// in addition.
+pub(super) const URGENT_PASS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum interval between table reads while this instance awaits a hand-over. It equals the shortest renewal
+/// interval that can be configured.
+const MIN_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The maximum interval between table reads while this instance awaits a hand-over. It equals the default renewal
+/// interval.
+const MAX_HAND_OVER_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Returns the interval until the next read of the lease table.
+///
+/// This is the renewal interval, or less while a seek is waiting or this instance awaits a hand-over. In the latter
+/// case `others_ttl` is the shortest TTL of the other owners, because an owner with a short TTL soon takes a released
+/// shard back.
+pub(super) fn read_interval(renew_interval: Duration, others_ttl: Option<Duration>, is_seeking: bool) -> Duration {
+    let hand_over_interval =
+        others_ttl.map(|ttl| (ttl / 3).clamp(MIN_HAND_OVER_POLL_INTERVAL, MAX_HAND_OVER_POLL_INTERVAL));
+    let seek_interval = is_seeking.then_some(URGENT_PASS_INTERVAL);
+    hand_over_interval.into_iter().chain(seek_interval).fold(renew_interval, Duration::min)
+}
+
 /// Returns the first time after `now` that is a whole number of `interval`s after `origin`, or `now + interval` if
 /// there is no origin. Subscriptions with the same origin thus read the table at the same time (E7).
 pub(super) fn next_aligned_tick(origin: Option<Instant>, interval: Duration, now: Instant) -> Instant {
