@@ -15,7 +15,7 @@
 //! **The watermark also stays before a record that was skipped because of an inherited ack,** until a sequence digest
 //! confirms the record's identity (A17), **and before a dropped record,** until a later poll confirms the drop (A2).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use tokio::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use crate::{
         stage::{ResequenceStage, SinkId},
         tracker::{
             checkpoint_hold::RecordHolds,
+            entries::Entries,
             entry::{RecordState, TrackedRecord},
             newest_ack::NewestAck,
             unconfirmed_drops::UnconfirmedDrops,
@@ -36,6 +37,7 @@ use crate::{
 };
 
 mod checkpoint_hold;
+mod entries;
 mod entry;
 mod newest_ack;
 mod position_limit;
@@ -56,21 +58,13 @@ pub(crate) use crate::engine::state::progress::tracker::{
 /// `max_in_flight` is larger, it applies instead.
 const MAX_SPAN: u64 = 100_000;
 
-/// The number of settled entries, in addition to the number of open entries, that may accumulate before they are merged
-/// into ranges. A merge visits all entries, so it is deferred until it removes about as many entries as it visits.
-const MERGE_SLACK: usize = 64;
-
-/// The maximum number of records in a range, unless an `AckSet` is open. Ranges are limited because only the last
-/// record of a range can provide a sequence digest for the `acks/1` mark (A17).
-const MAX_RANGE_RECORDS: u64 = 1_024;
-
 /// The settlement state of the records that one shard has delivered in its current generation.
 #[derive(Debug)]
 pub(crate) struct Tracker {
     generation: u64,
     next_offset: u64,
     /// The records after the watermark, in order. The front entry is always open or has a hold.
-    entries: VecDeque<TrackedRecord>,
+    entries: Entries,
     undelivered: UndeliveredPages,
     /// The checkpoint holds, keyed by record offset.
     holds: BTreeMap<u64, RecordHolds>,
@@ -83,10 +77,6 @@ pub(crate) struct Tracker {
     /// The offset after the last record that was skipped because of an inherited ack. The span that [`MAX_SPAN`] limits
     /// starts here at the earliest. Otherwise a chunk of inherited unsettled records might never fill.
     skipped_until: u64,
-    open_count: usize,
-    nacked_count: usize,
-    settled_entries: usize,
-    merge_threshold: usize,
     /// For each stage that was queried, an offset before which the stage has no gap.
     gap_cursors: Vec<(ResequenceStage, u64)>,
     /// The number of times that a record has reached a stage.
@@ -114,20 +104,7 @@ impl Tracker {
         let offset = self.next_offset;
         self.next_offset += 1;
         self.undelivered.pop(arrived_at);
-        self.open_count += 1;
-        self.entries.push_back(TrackedRecord {
-            last_offset: offset,
-            has_hold: false,
-            number,
-            state: RecordState::Open {
-                delivered_at: now,
-                arrived_at,
-                nacked: false,
-                is_given_up: false,
-                stage: ResequenceStage::DELIVERED,
-                reset_from: None,
-            },
-        });
+        self.entries.push_open(offset, number, arrived_at, now);
         RecordId { generation: self.generation, offset }
     }
 
@@ -137,18 +114,16 @@ impl Tracker {
     #[inline]
     pub(crate) fn settle(&mut self, record_id: RecordId) -> bool {
         let Some(index) = self.find_index(record_id) else { return false };
-        let RecordState::Open { nacked, .. } = self.entries[index].state else { return false };
-        self.entries[index].state = RecordState::Settled;
-        self.open_count -= 1;
-        self.nacked_count -= usize::from(nacked);
-        self.settled_entries += 1;
+        if !self.entries.settle(index) {
+            return false;
+        }
         // The front entry blocks the watermark, so settling any other record cannot advance it.
         if index == 0 {
             self.advance_watermark();
             return true;
         }
-        if self.settled_entries > self.merge_threshold {
-            self.merge_settled();
+        if self.entries.is_merge_due() {
+            self.entries.merge_settled(self.has_sets(), self.newest_ack.frontier.end_offset);
         }
         true
     }
@@ -157,34 +132,12 @@ impl Tracker {
     /// the end of the settled prefix, up to which a checkpoint may be stored.
     #[inline]
     fn advance_watermark(&mut self) {
-        while let Some(TrackedRecord { last_offset, number, .. }) =
-            self.entries.pop_front_if(|entry| entry.is_settled())
-        {
-            self.settled_entries -= 1;
+        while let Some(TrackedRecord { last_offset, number, .. }) = self.entries.pop_settled() {
             let passed = self.watermark.replace(Watermark { end_offset: last_offset + 1, number });
             if let Some(passed) = passed.filter(|passed| passed.end_offset == self.newest_ack.frontier.end_offset) {
                 self.newest_ack.passed_number = Some(passed.number);
             }
         }
-    }
-
-    /// Merges adjacent settled entries into ranges, to bound the memory used behind an open record.
-    fn merge_settled(&mut self) {
-        let mut merged: VecDeque<TrackedRecord> = VecDeque::with_capacity(self.open_count * 2 + 1);
-        for entry in self.entries.drain(..) {
-            let can_grow = |range: &TrackedRecord| {
-                let end = range.last_offset + 1;
-                (!end.is_multiple_of(MAX_RANGE_RECORDS) || !self.holds.is_empty())
-                    && end != self.newest_ack.frontier.end_offset
-            };
-            match merged.back_mut() {
-                Some(back) if back.is_settled() && entry.is_settled() && can_grow(back) => *back = entry,
-                _ => merged.push_back(entry),
-            }
-        }
-        self.settled_entries = merged.len() - self.open_count;
-        self.merge_threshold = self.settled_entries + self.open_count + MERGE_SLACK;
-        self.entries = merged;
     }
 
     /// Returns the end of the settled prefix, up to which a checkpoint may be stored. It stops before any unconfirmed
@@ -207,7 +160,7 @@ impl Tracker {
     /// which [`confirm_drops`](Self::confirm_drops) is due, unless an earlier call has returned it.
     pub(crate) fn mark_dropped(&mut self, record_id: RecordId, now: Instant) -> Option<Instant> {
         let index = self.find_index(record_id)?;
-        self.drops.add(record_id.offset, || cap_before(index, &self.entries, self.watermark.as_ref()), now)
+        self.drops.add(record_id.offset, || self.entries.cap_before(index, self.watermark.as_ref()), now)
     }
 
     /// Lets the watermark pass the records that were dropped long enough before a poll at `now`.
@@ -218,6 +171,10 @@ impl Tracker {
     /// Lets a drain wait longer for the poll that confirms the drops, because the program still works on records.
     pub(crate) fn on_program_busy(&mut self, now: Instant) {
         self.drops.on_program_busy(now);
+    }
+
+    pub(crate) fn entries(&self) -> &Entries {
+        &self.entries
     }
 
     pub(crate) fn drops(&self) -> &UnconfirmedDrops {
@@ -237,7 +194,7 @@ impl Tracker {
         Self {
             generation: 0,
             next_offset: 0,
-            entries: VecDeque::new(),
+            entries: Entries::new(),
             undelivered: UndeliveredPages::default(),
             holds: BTreeMap::new(),
             records_in_sets: 0,
@@ -245,10 +202,6 @@ impl Tracker {
             unconfirmed: None,
             drops: UnconfirmedDrops::default(),
             skipped_until: 0,
-            open_count: 0,
-            nacked_count: 0,
-            settled_entries: 0,
-            merge_threshold: MERGE_SLACK,
             gap_cursors: Vec::new(),
             arrivals: 0,
             probes_until: 0,
@@ -303,7 +256,7 @@ impl Tracker {
     pub(crate) fn skip_acked(&mut self, number: ExtendedSequenceNumber, arrived_at: Option<i64>, now: Instant) {
         // If the shard has lost records, the mark refers to a different record, and a checkpoint past this record would
         // lose it. So cap the watermark just before the first unconfirmed record.
-        self.unconfirmed.get_or_insert_with(|| cap_before(self.entries.len(), &self.entries, self.watermark.as_ref()));
+        self.unconfirmed.get_or_insert_with(|| self.entries.cap_before(self.entries.len(), self.watermark.as_ref()));
         let record_id = self.deliver(number, arrived_at, now);
         self.mark_acked(record_id, None);
         self.settle(record_id);
@@ -331,8 +284,11 @@ impl Tracker {
     /// if no set is open, less the unconfirmed drops. A change in this count shows that the `acks/1` mark in the lease
     /// row is out of date.
     pub(crate) fn settled_before_sets(&self) -> u64 {
-        let open =
-            if self.has_sets() { self.ack_runs().filter(|run| !run.is_settled).count() } else { self.open_count };
+        let open = if self.has_sets() {
+            self.ack_runs().filter(|run| !run.is_settled).count()
+        } else {
+            self.entries.open_count()
+        };
         (self.end_before_sets() - open as u64).saturating_sub(self.drops.records())
     }
 
@@ -367,7 +323,7 @@ impl Tracker {
         self.records_in_sets += 1;
         self.written_until = self.written_until.max(record_id.offset + 1);
         if hold.is_none_or(|hold| record_id < hold.record_id) {
-            self.entries[index].has_hold = true;
+            self.entries.set_hold(index, true);
             self.holds
                 .entry(record_id.offset)
                 .or_insert(RecordHolds { sinks: Vec::new(), delivered_at, arrived_at })
@@ -395,7 +351,7 @@ impl Tracker {
         holds.sinks.extract_if(.., |own| *own == sink).next();
         if holds.sinks.is_empty() {
             self.holds.remove(&record_id.offset);
-            self.entries[index].has_hold = false;
+            self.entries.set_hold(index, false);
             self.advance_watermark();
         }
         true
@@ -412,7 +368,7 @@ impl Tracker {
             (RecordId { generation: self.generation, offset }, number.clone())
         };
         let mut before = self.watermark.as_ref().map(|watermark| (watermark.end_offset - 1, &watermark.number));
-        for entry in &self.entries {
+        for entry in self.entries.iter() {
             let blocker =
                 (!entry.is_settled()).then(|| self.describe_unsettled(entry)).filter(|blocker| !can_pass(blocker));
             if blocker.is_some() {
@@ -429,11 +385,9 @@ impl Tracker {
     pub(crate) fn reach_stage(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         self.arrivals += 1;
         // Fast path: most records arrive in order, and before the next record is delivered.
-        if let (
-            Some((cursor_stage, cursor)),
-            Some(TrackedRecord { last_offset, state: RecordState::Open { stage, .. }, .. }),
-        ) = (self.gap_cursors.first_mut(), self.entries.back_mut())
-            && (*cursor_stage, *cursor, *last_offset, self.generation)
+        if let (Some((cursor_stage, cursor)), Some((last_offset, stage))) =
+            (self.gap_cursors.first_mut(), self.entries.last_stage_mut())
+            && (*cursor_stage, *cursor, last_offset, self.generation)
                 == (target, record_id.offset, record_id.offset, record_id.generation)
         {
             (*stage, *cursor) = (target, record_id.offset + 1);
@@ -491,10 +445,7 @@ impl Tracker {
         let offset =
             self.gap_cursors[index].1.max(self.entries.front().map_or(self.next_offset, |front| front.last_offset));
         let from = self.find_index(RecordId { generation: self.generation, offset }).unwrap_or(self.entries.len());
-        let gap = self
-            .entries
-            .range(from..)
-            .find(|entry| matches!(entry.state, RecordState::Open { stage, .. } if stage < target));
+        let gap = self.entries.range(from..).find(|entry| entry.is_before(target));
         self.gap_cursors[index].1 = gap.map_or(self.next_offset, |gap| gap.last_offset);
         gap.map(|gap| self.describe_unsettled(gap))
     }
@@ -511,7 +462,7 @@ impl Tracker {
 
     /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
-        self.find_index(record_id).is_some_and(|index| matches!(self.entries[index].state, RecordState::Open { .. }))
+        self.find_index(record_id).is_some_and(|index| self.entries[index].is_open())
     }
 
     /// Allows the next `records` records to be delivered even if the shard is at its bounds.
@@ -521,10 +472,7 @@ impl Tracker {
 
     /// Returns the oldest open record, and the time of its first delivery.
     pub(crate) fn first_open(&self) -> Option<(RecordId, Instant)> {
-        self.entries.iter().take_while(|_| self.open_count > 0).find_map(|entry| match entry.state {
-            RecordState::Open { delivered_at, .. } => Some((self.record_id(entry.last_offset), delivered_at)),
-            RecordState::Settled => None,
-        })
+        self.entries.first_open().map(|(offset, delivered_at)| (self.record_id(offset), delivered_at))
     }
 
     /// Returns the oldest record that is in an `AckSet`, and the time of its first delivery.
@@ -596,28 +544,12 @@ impl Tracker {
     /// Marks an open record as given up, which means that it gets no more attempts. Returns `false` if the record was
     /// already marked or is not open.
     pub(crate) fn mark_given_up(&mut self, record_id: RecordId) -> bool {
-        let Some(index) = self.find_index(record_id) else { return false };
-        let RecordState::Open { is_given_up, .. } = &mut self.entries[index].state else { return false };
-        !std::mem::replace(is_given_up, true)
-    }
-
-    /// Returns whether any open record has this sequence number.
-    pub(crate) fn has_open(&self, number: &SequenceNumber) -> bool {
-        let is_open = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { .. });
-        self.entries.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
+        self.find_index(record_id).is_some_and(|index| self.entries.mark_given_up(index))
     }
 
     /// Iterates over the unsettled records that get no more attempts, oldest first.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = RecordId> {
-        let is_given_up = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, .. });
-        self.entries.iter().filter(is_given_up).map(|entry| self.record_id(entry.last_offset))
-    }
-
-    /// Returns whether any given-up record still counts as in flight because its dead letter has yet to be written.
-    pub(crate) fn awaits_dead_letter(&self) -> bool {
-        let awaits =
-            |entry: &TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, nacked: false, .. });
-        self.entries.iter().any(awaits)
+        self.entries.given_up().map(|offset| self.record_id(offset))
     }
 
     /// Returns an upper bound on the records from `first` to `last` that the sink has accepted or may still accept.
@@ -630,34 +562,30 @@ impl Tracker {
         if self.written_until.max(self.skipped_until) > first.offset {
             return last.offset + 1 - first.offset - given_up;
         }
-        let [from, to] = [first, last].map(|end| self.entries.partition_point(|entry| entry.last_offset < end.offset));
-        let is_undecided = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: false, .. });
-        self.entries.range(from..to).filter(is_undecided).count() as u64
+        self.entries.count_undecided(first.offset, last.offset)
     }
 
     /// Returns the name of a counter or cursor that is inconsistent with the entries, if there is any. This visits
     /// every entry, so it is meant for debug assertions.
     pub(crate) fn find_inconsistency(&self) -> Option<&'static str> {
-        let count =
-            |predicate: fn(&RecordState) -> bool| self.entries.iter().filter(|entry| predicate(&entry.state)).count();
         let has_gap_before = |(target, cursor): &(ResequenceStage, u64)| {
             let mut before = self.entries.iter().take_while(|entry| entry.last_offset < *cursor);
-            *cursor > self.next_offset
-                || before.any(|entry| matches!(entry.state, RecordState::Open { stage, .. } if stage < *target))
+            *cursor > self.next_offset || before.any(|entry| entry.is_before(*target))
         };
-        let hold_offsets = self.entries.iter().filter(|entry| entry.has_hold).map(|entry| &entry.last_offset);
         let end_offset = self.watermark.as_ref().map_or(0, |watermark| watermark.end_offset);
         let checks = [
-            ("open", self.open_count == count(|state| matches!(state, RecordState::Open { .. }))),
-            ("nacked", self.nacked_count == count(|state| matches!(state, RecordState::Open { nacked: true, .. }))),
-            ("settled_entries", self.settled_entries == count(|state| matches!(state, RecordState::Settled))),
-            ("pins", hold_offsets.eq(self.holds.keys())),
+            ("pins", self.entries.hold_offsets().eq(self.holds.keys())),
             ("in_sets", self.holds.is_empty() == (self.records_in_sets == 0)),
             ("watermark", end_offset == self.entries.front().map_or(self.next_offset, |front| front.last_offset)),
             ("next", self.entries.back().is_none_or(|back| back.last_offset + 1 == self.next_offset)),
             ("cursors", !self.gap_cursors.iter().any(has_gap_before)),
         ];
-        checks.into_iter().find(|(_, is_consistent)| !is_consistent).map(|(name, _)| name)
+        self.entries
+            .check_counts()
+            .into_iter()
+            .chain(checks)
+            .find(|(_, is_consistent)| !is_consistent)
+            .map(|(name, _)| name)
     }
 
     fn record_id(&self, offset: u64) -> RecordId {
@@ -679,21 +607,16 @@ impl Tracker {
     /// Returns the arrival time before which every record was delivered and no record waits for a redelivery, in Unix
     /// milliseconds. The statistics report it as a time-based watermark.
     pub(crate) fn delivered_until(&self) -> Option<i64> {
-        let nacked = self.entries.iter().take_while(|_| self.nacked_count > 0).find_map(|entry| match entry.state {
-            RecordState::Open { nacked: true, arrived_at, .. } => Some(arrived_at),
-            _ => None,
-        });
-        nacked.unwrap_or_else(|| self.undelivered.delivered_until())
+        self.entries.first_nacked().map_or_else(|| self.undelivered.delivered_until(), TrackedRecord::arrived_at)
     }
 
     /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds. The
     /// statistics report it as a time-based watermark.
     pub(crate) fn acked_until(&self) -> Option<i64> {
-        let open = self.entries.iter().find_map(|entry| match entry.state {
-            RecordState::Open { arrived_at, .. } => Some(arrived_at),
-            RecordState::Settled => None,
-        });
-        open.unwrap_or_else(|| self.delivered_until())
+        self.entries
+            .iter()
+            .find(|entry| entry.is_open())
+            .map_or_else(|| self.delivered_until(), TrackedRecord::arrived_at)
     }
 
     /// Returns when the oldest unsettled record was first delivered, and when it arrived in Kinesis. The arrival time
@@ -710,12 +633,12 @@ impl Tracker {
     /// Marks the record as nacked: it stays open, but is not in flight. Returns `false` if the id is stale or the
     /// record is settled.
     pub(crate) fn nack(&mut self, record_id: RecordId) -> bool {
-        self.set_nacked(record_id, true)
+        self.find_index(record_id).is_some_and(|index| self.entries.set_nacked(index, true))
     }
 
     /// Marks a nacked record as in flight again. Returns `false` if the id is stale or the record is settled.
     pub(crate) fn redeliver(&mut self, record_id: RecordId) -> bool {
-        self.set_nacked(record_id, false)
+        self.find_index(record_id).is_some_and(|index| self.entries.set_nacked(index, false))
     }
 
     /// Returns the number of records that were delivered in this generation, which is also the next record's offset.
@@ -725,22 +648,22 @@ impl Tracker {
 
     /// Returns the number of unsettled records, including records that wait for a redelivery or are in an `AckSet`.
     pub(crate) fn unsettled_count(&self) -> usize {
-        self.open_count + self.records_in_sets
+        self.entries.open_count() + self.records_in_sets
     }
 
     /// Returns the number of open records, which are unsettled and not in an `AckSet`.
     pub(crate) fn open_count(&self) -> usize {
-        self.open_count
+        self.entries.open_count()
     }
 
     /// Returns the number of open records that do not wait for a redelivery.
     pub(crate) fn open_in_flight_count(&self) -> usize {
-        self.open_count - self.nacked_count
+        self.entries.open_count() - self.entries.nacked_count()
     }
 
     /// Returns the number of unsettled records that the user or the dead-letter writer holds.
     pub(crate) fn in_flight_count(&self) -> usize {
-        self.unsettled_count() - self.nacked_count
+        self.unsettled_count() - self.entries.nacked_count()
     }
 
     /// Returns whether another record may be delivered.
@@ -749,7 +672,8 @@ impl Tracker {
     /// record must also be below [`MAX_SPAN`] or below `max_in_flight`.
     pub(crate) fn has_capacity(&self, max_in_flight: usize) -> bool {
         let span = self.entries.front().map_or(0, |front| self.next_offset - front.last_offset.max(self.skipped_until));
-        self.open_count < max_in_flight && (span < MAX_SPAN || span < max_in_flight as u64 || !self.holds.is_empty())
+        self.entries.open_count() < max_in_flight
+            && (span < MAX_SPAN || span < max_in_flight as u64 || !self.holds.is_empty())
     }
 
     #[inline]
@@ -764,7 +688,9 @@ impl Tracker {
     /// Returns whether the next record may be delivered as a probe, beyond the usual bounds. Probes stop at twice
     /// `max_in_flight` open records.
     pub(crate) fn is_probing(&self, max_in_flight: usize) -> bool {
-        !self.is_gated && self.next_offset < self.probes_until && self.open_count < max_in_flight.saturating_mul(2)
+        !self.is_gated
+            && self.next_offset < self.probes_until
+            && self.entries.open_count() < max_in_flight.saturating_mul(2)
     }
 
     /// Returns the sequence number of the oldest unsettled record, and the time of its first delivery.
@@ -772,34 +698,9 @@ impl Tracker {
         Some((self.entries.front()?.number.sequence_number(), self.oldest_times()?.0))
     }
 
-    /// Returns the sequence number of the oldest nacked record if `is_nacked` is true. Otherwise returns the sequence
-    /// number of the oldest record that is in flight or in an `AckSet`. The close report lists these records.
-    pub(crate) fn oldest_by_nack_state(&self, is_nacked: bool) -> Option<&SequenceNumber> {
-        self.entries.iter().find_map(|entry| match entry.state {
-            RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
-            _ => (entry.has_hold && !is_nacked).then(|| entry.number.sequence_number()),
-        })
-    }
-
-    /// Sets the `nacked` flag of an open record, and keeps `nacked_count` in sync. Returns `false` if the record is not
-    /// open.
-    fn set_nacked(&mut self, record_id: RecordId, value: bool) -> bool {
-        let Some(index) = self.find_index(record_id) else { return false };
-        let RecordState::Open { nacked, .. } = &mut self.entries[index].state else { return false };
-        match (*nacked, value) {
-            (false, true) => self.nacked_count += 1,
-            (true, false) => self.nacked_count -= 1,
-            _ => {}
-        }
-        *nacked = value;
-        true
-    }
-
     /// Returns the `stage` and `reset_from` fields of a record, or `None` if the record is not open.
     fn stages_mut(&mut self, record_id: RecordId) -> Option<(&mut ResequenceStage, &mut Option<ResequenceStage>)> {
-        let index = self.find_index(record_id)?;
-        let RecordState::Open { stage, reset_from, .. } = &mut self.entries[index].state else { return None };
-        Some((stage, reset_from))
+        self.entries.stages_mut(self.find_index(record_id)?)
     }
 
     /// Builds the [`BlockingRecord`] for an entry that is open, or is the first record of an unsettled `AckSet`.
@@ -826,39 +727,14 @@ impl Tracker {
 
     /// Returns the index of the entry that contains the record, or `None` if the id is stale or the watermark has
     /// passed it.
-    ///
-    /// This takes constant time, unless there are merged ranges both before and after the record.
     #[inline]
     fn find_index(&self, record_id: RecordId) -> Option<usize> {
-        let front = self.entries.front()?.last_offset;
-        if record_id.generation != self.generation || record_id.offset < front {
-            return None;
+        if record_id.generation == self.generation {
+            self.entries.find(record_id.offset, self.next_offset)
+        } else {
+            None
         }
-        let guess = usize::try_from(record_id.offset - front).ok()?;
-        if self.entries.get(guess).is_some_and(|entry| entry.last_offset == record_id.offset) {
-            return Some(guess);
-        }
-        self.find_index_slow(record_id)
     }
-
-    /// Finds the entry of a record that follows a merged range. Tries the record's distance from the back of the queue
-    /// first, and falls back to a binary search.
-    fn find_index_slow(&self, record_id: RecordId) -> Option<usize> {
-        let guess =
-            self.entries.len().wrapping_sub(usize::try_from(self.next_offset.checked_sub(record_id.offset)?).ok()?);
-        if self.entries.get(guess).is_some_and(|entry| entry.last_offset == record_id.offset) {
-            return Some(guess);
-        }
-        let index = self.entries.partition_point(|entry| entry.last_offset < record_id.offset);
-        (index < self.entries.len()).then_some(index)
-    }
-}
-
-/// Returns the cap for the record at `index` of `entries`, which follow `watermark`.
-fn cap_before(index: usize, entries: &VecDeque<TrackedRecord>, watermark: Option<&Watermark>) -> WatermarkCap {
-    let previous = index.checked_sub(1).map(|index| &entries[index]);
-    let previous = previous.map(|entry| Watermark { end_offset: entry.last_offset + 1, number: entry.number.clone() });
-    WatermarkCap(previous.or_else(|| watermark.cloned()))
 }
 
 #[cfg(test)]

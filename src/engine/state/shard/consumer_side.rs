@@ -150,7 +150,7 @@ impl Shard {
             if !delivers {
                 return DeliveryDecision::Stale;
             }
-            if !self.has_capacity(tracker) || !term.is_valid_at(now) {
+            if !self.has_capacity(tracker) || !term.timer.is_valid_at(now) {
                 return DeliveryDecision::NotNow;
             }
             if term.acks.as_ref().is_some_and(|acks| tracker.delivered_count() < acks.inherited.end())

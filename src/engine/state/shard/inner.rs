@@ -233,7 +233,7 @@ impl Shard {
     #[inline]
     pub(super) fn check_host_suspension(&self, inner: &mut ShardInner, now: Instant) {
         let Some(term) = &mut inner.term else { return };
-        if term.check_host_suspension(DualInstant::at(now)) {
+        if term.timer.check_host_suspension(DualInstant::at(now)) {
             self.context.wakeups.wake_renewer(&self.id);
         }
     }
@@ -250,7 +250,7 @@ impl Shard {
         let now = Instant::now();
         let (lease_assignment, has_expired) = self.with_lock(|inner| {
             self.check_host_suspension(inner, now);
-            (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.is_valid_at(now)))
+            (inner.assignment(generation), inner.term.as_ref().is_some_and(|term| !term.timer.is_valid_at(now)))
         });
         let is_suspended = lease_assignment != Assignment::Revoked && (has_expired || self.is_paused());
         AssignmentStatus { assignment: self.with_lifecycle(lease_assignment), is_suspended }

@@ -10,8 +10,10 @@
 //!
 //! - [`checkpointer`]: the next checkpoint to write to the lease row.
 //! - [`crash_search`]: the count of leases without progress, and the search for a record that ends the program.
+//! - [`lease_timer`]: when the lease expires, and when a renewal or a retry is due.
 //! - [`reading_state`]: the phase that reading has reached.
 //! - [`remembered_acks`]: the inherited acks, and the acks to write to the lease row.
+//! - [`row_marks`]: the marks that a write stores with its checkpoint.
 //! - [`sink_position_tracker`]: when to send the sink a position update, for records without rows or for the shard's
 //!   end.
 //! - [`throughput`]: the shard's weight, which renewals store.
@@ -26,7 +28,7 @@ use crate::{
     config::settings::Settings,
     engine::state::{
         progress::{
-            ack_mark::{self, AckMark, AckMarkContext},
+            ack_mark::{AckMark, AckMarkContext},
             assignment::Assignment,
             tracker::{RecordId, Tracker},
         },
@@ -34,8 +36,10 @@ use crate::{
             lease_term::{
                 checkpointer::Checkpointer,
                 crash_search::CrashSearch,
+                lease_timer::LeaseTimer,
                 reading_state::{LeaseTermView, ReadingPhase},
                 remembered_acks::{AfterDiscard, RememberedAcks},
+                row_marks::{RowMarks, RowWrite},
                 sink_position_tracker::{SettledPositionSnapshot, SinkPositionTracker},
                 throughput::WeightMeter,
                 write_rate::WriteRate,
@@ -43,43 +47,32 @@ use crate::{
             store_op::{StoreOp, StoredProgress},
         },
     },
-    error::service::{StoreError, StoreErrorKind},
-    lease::{CrashMark, Held, Lease, QuietMark, StreamOrigin, marks, newest_ack},
+    error::service::StoreError,
+    lease::{Held, Lease, QuietMark, marks, newest_ack},
     position::{
         Checkpoint,
-        marks::{Marks, RepositionMark},
+        marks::RepositionMark,
         sink::{opening::ResumeLeaseUpdate, progress::PositionUpdate},
     },
     types::{
         extended_sequence_number::ExtendedSequenceNumber,
         sink_position::{PositionOrder, SinkPosition},
     },
-    util::{backoff::exponential_backoff, clock::DualInstant, watched::Watched},
+    util::watched::Watched,
 };
 
 mod checkpointer;
 pub(super) mod crash_search;
+mod lease_timer;
 pub(super) mod reading_state;
 pub(super) mod remembered_acks;
+mod row_marks;
 mod sink_position_tracker;
 pub(super) mod throughput;
 mod write_rate;
 
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-
 /// A store call that is due within this time is made immediately, so that the renewer wakes less often.
 pub(crate) const TIMER_SLACK: Duration = Duration::from_millis(20);
-
-/// The backoff state after failed store calls.
-#[derive(Clone, Copy, Debug)]
-struct StoreRetry {
-    at: Instant,
-    /// The number of consecutive failures.
-    failures: u32,
-    /// Whether the last failed call was a checkpoint write.
-    is_save: bool,
-}
 
 /// A lease that this instance holds, with its deadline, the pending changes to its row, and the store call in flight.
 #[derive(Debug)]
@@ -104,32 +97,14 @@ pub(crate) struct LeaseTerm {
     pub(super) acks: Option<Box<RememberedAcks>>,
     /// The row's checkpoint at the take, and the newest acknowledged record that it covers.
     pub(super) inherited_ack: Option<(Checkpoint, ExtendedSequenceNumber)>,
-    /// The row's checkpoint at the take, and the time at which an earlier bounded read had stopped there.
-    inherited_stop: Option<(Checkpoint, i64)>,
     /// The creation time of the stream.
     stream_created: Option<i64>,
-    /// Stored with every checkpoint, except beside remembered acks.
-    pub(super) origin: Option<StreamOrigin>,
-    /// The time of the consumer's first start. Set only while that time has yet to be stored in another shard's row
-    /// (R5).
-    pub(super) first_start: Option<i64>,
-    /// Whether the row may hold remembered acks or marks for a sink. If so, later writes replace the row's marks, so
-    /// that no outdated mark remains.
-    had_marks: bool,
+    pub(super) marks: RowMarks,
+    pub(super) timer: LeaseTimer,
     saved_at: Instant,
     commit_rate: WriteRate,
     /// `None` unless the lease row stores a weight.
     pub(super) throughput: Option<WeightMeter>,
-    /// The time from which another instance may hold the shard: the time at which the last successful write was sent,
-    /// plus `lease_ttl` (E3).
-    deadline: Instant,
-    renew_at: Instant,
-    retry: Option<StoreRetry>,
-    is_call_in_flight: bool,
-    /// Whether the host was suspended since the call in flight was sent.
-    suspended_in_call: bool,
-    /// The clock readings at the last check for a host suspension.
-    clocks: DualInstant,
 }
 
 impl LeaseTerm {
@@ -153,22 +128,12 @@ impl LeaseTerm {
                 .remembers_acks()
                 .then(|| Box::new(RememberedAcks::new(settings.retries.has_attempt_limit()))),
             inherited_ack: row.checkpoint.clone().zip(newest_ack(row)),
-            inherited_stop: row.checkpoint.clone().zip(marks.stopped_at),
             stream_created: row.stream_created,
-            origin: None,
-            first_start: None,
-            had_marks: ack_mark::has_ack_mark(row)
-                || CrashMark::of_row(row).is_some()
-                || Marks { quiet_until: None, stopped_at: None, ..marks } != Marks::default(),
+            marks: RowMarks::new(row, marks),
             saved_at: sent_at,
             commit_rate: WriteRate::default(),
             throughput: None,
-            deadline: sent_at + settings.lease_ttl,
-            renew_at: sent_at + settings.renew_interval,
-            retry: None,
-            is_call_in_flight: false,
-            suspended_in_call: false,
-            clocks: DualInstant::now(),
+            timer: LeaseTimer::new(sent_at, settings),
         }
     }
 
@@ -180,7 +145,7 @@ impl LeaseTerm {
         let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
         let Some(inherited) = AckMark::decode(mark.as_str(), mark_context) else { return false };
         acks.inherited = inherited;
-        self.had_marks = true;
+        self.marks.had_marks = true;
         self.checkpointer.set_start(checkpoint.clone(), 0);
         self.checkpointer.mark_dirty();
         true
@@ -196,51 +161,8 @@ impl LeaseTerm {
         acks.is_withdrawn = rewinds;
         self.checkpointer.mark_dirty();
         if rewinds {
-            self.leave(self.deadline);
+            self.leave(self.timer.deadline());
         }
-    }
-
-    /// Detects whether the host was suspended since the last check, and returns `true` if so.
-    ///
-    /// The suspended time is subtracted from the lease's remaining time, because it has passed for the other instances
-    /// (E3).
-    #[inline]
-    pub(crate) fn check_host_suspension(&mut self, clocks: DualInstant) -> bool {
-        let suspended_for = clocks.suspended_since(mem::replace(&mut self.clocks, clocks));
-        if suspended_for.is_zero() {
-            return false;
-        }
-        self.apply_suspension(suspended_for);
-        true
-    }
-
-    /// Moves the lease deadline and the next renewal earlier by `suspended_for`, which the monotonic clock did not
-    /// count.
-    #[cold]
-    fn apply_suspension(&mut self, suspended_for: Duration) {
-        let shift_back = |at: Instant| at.checked_sub(suspended_for).unwrap_or(self.clocks.monotonic());
-        self.deadline = shift_back(self.deadline);
-        self.renew_at = shift_back(self.renew_at);
-        self.suspended_in_call = self.is_call_in_flight;
-        tracing::warn!(gap = ?suspended_for, "the host was suspended, or its wall clock was set forward");
-    }
-
-    /// Moves the first renewal earlier by `fraction` of the renew interval, to stagger the renewals of leases that were
-    /// taken together.
-    pub(crate) fn renew_earlier(&mut self, fraction: f64, settings: &Settings) {
-        self.renew_at -= settings.renew_interval.mul_f64(fraction);
-    }
-
-    /// Returns the time until which a due call may wait for the renewer's concurrency limit: half a renew interval
-    /// after the renewal is due. Returns `None` if that time has passed, so that the call must be sent regardless of
-    /// the limit.
-    pub(crate) fn bounded_call_deadline(&self, now: Instant, settings: &Settings) -> Option<Instant> {
-        Some(self.renew_at + settings.renew_interval / 2).filter(|until| now < *until)
-    }
-
-    /// Returns whether the lease is unexpired at `now`, even if the shard is being left.
-    pub(crate) fn is_valid_at(&self, now: Instant) -> bool {
-        now < self.deadline
     }
 
     pub(crate) fn progress(&self) -> Watched<StoredProgress> {
@@ -266,7 +188,7 @@ impl LeaseTerm {
     pub(super) fn sync_crash_mark(&mut self) -> bool {
         let has_changed = self.crashes.take_changed();
         if has_changed {
-            (self.had_marks, self.crashes.awaits_write) = (true, true);
+            (self.marks.had_marks, self.crashes.awaits_write) = (true, true);
             self.checkpointer.mark_dirty();
         }
         has_changed
@@ -324,7 +246,7 @@ impl LeaseTerm {
     /// any checkpoint at a record that was read before this call.
     pub(crate) fn restart_at(&mut self, checkpoint: Checkpoint, tracker: &Tracker, settings: &Settings) {
         if settings.resumes_from_sink() {
-            self.had_marks = true;
+            self.marks.had_marks = true;
             // The positions that the sink has stored in this generation are lost too, so the mark must override them.
             self.checkpointer.set_pending_reposition(RepositionMark {
                 effective_from: self.record_order(self.next_record_id(tracker)),
@@ -499,7 +421,7 @@ impl LeaseTerm {
         let should_read = should_read && self.view().can_reposition();
         let is_reopened = checkpoint.is_end();
         self.checkpointer.open_at(checkpoint);
-        self.had_marks |= reposition.is_some();
+        self.marks.had_marks |= reposition.is_some();
         match reposition {
             // Do not mark the row dirty: storing the shard's end again would end the lease before the sink is queried.
             Some(reposition) if is_reopened => self.checkpointer.resume(None, Some(reposition)),
@@ -508,7 +430,7 @@ impl LeaseTerm {
         }
         // Write even if the checkpoint is unchanged: inherited acks need the new epoch, and a seek must remove all
         // acks.
-        if self.acks.is_some() && self.had_marks || self.crashes.awaits_write {
+        if self.acks.is_some() && self.marks.had_marks || self.crashes.awaits_write {
             self.checkpointer.mark_dirty();
         }
         mem::take(&mut self.stop).cancel();
@@ -526,7 +448,7 @@ impl LeaseTerm {
     /// Returns the store call that is due for this lease: a checkpoint write, a renewal or the release. Returns `None`
     /// if no call is due, a call is in flight, or the backoff has not elapsed.
     pub(crate) fn due_store_op(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<StoreOp> {
-        if self.is_call_in_flight || self.retry.as_ref().is_some_and(|retry| now < retry.at) {
+        if self.timer.is_call_in_flight() || self.timer.backoff_end(now).is_some() {
             return None;
         }
         let awaits_position_update = self.leave_at.is_some_and(|at| now < self.sink.update_deadline(at))
@@ -535,7 +457,7 @@ impl LeaseTerm {
         let should_release = self.is_due_to_leave(tracker, now) && !awaits_position_update;
         // Renew between the retries of a failing checkpoint write, so that the failures do not lose the lease. A
         // successful checkpoint write renews the lease itself.
-        if !should_release && self.is_retrying_save() && now >= self.renew_at {
+        if !should_release && self.timer.is_retrying_save() && now >= self.timer.renew_at() {
             return Some(StoreOp::Renew);
         }
         if self.reading == ReadingPhase::EndStored {
@@ -563,7 +485,7 @@ impl LeaseTerm {
         if should_release && !has_pending_quiet && !self.checkpointer.has_pending_stop(self.read_count(tracker)) {
             return Some(StoreOp::Release);
         }
-        (should_release || soon >= self.renew_at).then_some(StoreOp::Renew)
+        (should_release || soon >= self.timer.renew_at()).then_some(StoreOp::Renew)
     }
 
     /// Returns whether the renewer has to act immediately, rather than in its next round. That is the case if the shard
@@ -582,14 +504,14 @@ impl LeaseTerm {
     /// Call this only if no call is due now. Times in the past are then obsolete, as after a seek, and are ignored.
     /// Otherwise the renewer would spin.
     pub(crate) fn next_op_at(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> Option<Instant> {
-        if self.is_call_in_flight {
+        if self.timer.is_call_in_flight() {
             return None;
         }
         let save_at = self.next_save_at(tracker, settings, Duration::ZERO);
-        let due = || [self.leave_at, self.leave_at.and(tracker.drops().awaited_until()), save_at, Some(self.renew_at)];
-        let is_ahead = |at: &Instant| now < *at;
-        let retry = self.retry.as_ref().map(|retry| retry.at).filter(is_ahead);
-        retry.or_else(|| due().into_iter().flatten().filter(is_ahead).min())
+        let due = || {
+            [self.leave_at, self.leave_at.and(tracker.drops().awaited_until()), save_at, Some(self.timer.renew_at())]
+        };
+        self.timer.backoff_end(now).or_else(|| due().into_iter().flatten().filter(|at| now < *at).min())
     }
 
     /// Marks `store_op` as in flight, and returns the mark to store with it, if any. The mark is a text in the lease
@@ -602,114 +524,23 @@ impl LeaseTerm {
         now: Instant,
         settings: &Settings,
     ) -> Option<QuietMark> {
-        self.is_call_in_flight = true;
-        self.suspended_in_call = false;
+        self.timer.on_call_sent();
         if let StoreOp::Save(_, end_offset) = store_op {
             self.checkpointer.on_save_sent();
             self.crashes.on_checkpoint(*end_offset);
         }
-        // A quiet period is relative to the row's checkpoint. `on_save_sent` has just made that checkpoint unknown, so
-        // a save carries no quiet period.
-        let quiet_until = self.checkpointer.quiet_period(self.read_count(tracker)).map(|(_, until)| until);
-        let covered = match store_op {
-            StoreOp::Save(_, end_offset) => Some(*end_offset),
-            _ => self.checkpointer.stored_checkpoint().map(|(_, end_offset)| end_offset),
+        let write = RowWrite {
+            store_op,
+            held: &self.held,
+            read_count: self.read_count(tracker),
+            is_final: self.is_due_to_leave(tracker, now),
+            checkpointer: &mut self.checkpointer,
+            sink: &self.sink,
+            crashes: &mut self.crashes,
+            acks: self.acks.as_deref_mut(),
+            marks: &mut self.marks,
         };
-        // The stop time asserts that no record was left unread, so store it only if the checkpoint covers every record
-        // that was read.
-        let stopped_at =
-            if covered == Some(self.read_count(tracker)) { self.checkpointer.mark_stop_sent() } else { None };
-        // Marks name the checkpoint that they apply to, which is the checkpoint that the row has after this call.
-        let row = if let StoreOp::Save(to, end_offset) = store_op {
-            Some((to, *end_offset))
-        } else {
-            self.checkpointer.stored_checkpoint()
-        };
-        let next = |end_offset| self.record_order(RecordId::new(tracker.generation(), end_offset));
-        let settled_stamp = row.and_then(|(checkpoint, end_offset)| {
-            self.sink.settled_stamp(checkpoint, next(end_offset), end_offset == 0)
-        });
-        let (reposition, SinkPositionTracker { started_at, is_tentative, .. }) =
-            (self.checkpointer.reposition().cloned(), &self.sink);
-        // Acks are only written together with their checkpoint, so a plain renewal leaves them in the row.
-        let keeps_acks = self.acks.is_some() && *store_op == StoreOp::Renew;
-        let mut marks = if settings.resumes_from_sink() {
-            // `empty_sink_checkpoint` is needed only while the sink has no position.
-            let empty_sink_checkpoint =
-                self.sink.empty_sink_checkpoint.clone().filter(|_| self.sink.stored_position() == PositionOrder::NONE);
-            Marks {
-                quiet_until,
-                stopped_at,
-                settled_stamp,
-                empty_sink_checkpoint,
-                reposition,
-                started_at: *started_at,
-                is_tentative: *is_tentative,
-            }
-        } else {
-            let started_at = if keeps_acks { None } else { self.first_start };
-            self.had_marks |= started_at.is_some();
-            Marks { quiet_until, stopped_at, started_at, ..Marks::default() }
-        };
-        // A store can replace a mark but cannot remove it. So every later write sends a mark, even if it is empty.
-        // Otherwise the checkpoint would stay tentative after the sink has responded.
-        self.had_marks |= marks.is_tentative;
-        let stores_origin = self.origin.is_some() && matches!(store_op, StoreOp::Save(..));
-        let replaces_marks = self.had_marks && !keeps_acks || stores_origin || marks != Marks::default();
-        // An earlier stop stays true while the checkpoint stands, and spares the next run a false loss (H7).
-        let inherited_stop = self.inherited_stop.as_ref().filter(|(at, _)| row.is_some_and(|(row, _)| row == at));
-        marks.stopped_at = marks.stopped_at.max(inherited_stop.map(|(_, time)| *time));
-        let mark =
-            replaces_marks.then(|| QuietMark::new(self.held.epoch, row.map(|(checkpoint, _)| checkpoint), &marks));
-        // A renewal without a mark leaves the row's text alone.
-        let acked = row
-            .filter(|_| mark.is_some() || *store_op != StoreOp::Renew)
-            .and_then(|row| newest_ack_mark(row, mark.as_ref(), tracker, settings));
-        if quiet_until.is_some() {
-            self.checkpointer.mark_quiet_sent();
-        }
-        let acks = self.prepare_ack_mark(store_op, tracker, now, settings);
-        self.complete_marks(acks, acked.or(mark), store_op, tracker)
-    }
-
-    /// Returns the text for a write: the remembered `acks` or else the `other` marks, with the origin and the crashes.
-    fn complete_marks(
-        &mut self,
-        acks: Option<QuietMark>,
-        other: Option<QuietMark>,
-        store_op: &StoreOp,
-        tracker: &Tracker,
-    ) -> Option<QuietMark> {
-        if tracker.last_written().is_some() {
-            self.crashes.set_probe(None);
-        }
-        let crashes = self.crashes.mark().filter(|_| !store_op.ends_shard());
-        // The row has a single text for marks, so the acks replace the other marks. A sink's marks are never lost this
-        // way, because no acks are remembered with a sink that stores positions.
-        if let Some(acks) = acks {
-            return Some(crashes.map(|crashes| crashes.add_to_acks(&acks)).unwrap_or(acks));
-        }
-        let marks = crashes.into_iter().fold(other?, |other, crashes| crashes.add_to(other));
-        Some(self.origin.iter().fold(marks, |other, origin| origin.add_to(other)))
-    }
-
-    /// Returns the `acks/1` mark for a checkpoint write, or `None` if `store_op` is another call or there are no
-    /// settled records to list after its checkpoint.
-    fn prepare_ack_mark(
-        &mut self,
-        store_op: &StoreOp,
-        tracker: &Tracker,
-        now: Instant,
-        settings: &Settings,
-    ) -> Option<QuietMark> {
-        let StoreOp::Save(checkpoint, end_offset) = store_op else { return None };
-        let is_final_write = self.is_due_to_leave(tracker, now);
-        let mark_context = AckMarkContext { shard: &self.held.key.shard, checkpoint, aggregates: settings.aggregates };
-        let acks = self.acks.as_mut()?;
-        let reserved = self.crashes.mark().map_or(0, |crashes| crashes.add_to_acks(&"".into()).as_str().len());
-        let mark = acks.prepare_mark((mark_context, self.held.epoch), tracker, is_final_write, reserved)?;
-        self.had_marks = true;
-        self.checkpointer.resumes_at(*end_offset).then_some(mark)
+        write.into_mark(tracker, settings)
     }
 
     /// Returns whether the remembered acks need a write, even if the checkpoint is unchanged. `is_final_write` means
@@ -729,14 +560,7 @@ impl LeaseTerm {
         sent_at: Instant,
         settings: &Settings,
     ) {
-        self.is_call_in_flight = false;
-        self.retry = None;
-        if !self.suspended_in_call {
-            self.deadline = sent_at + settings.lease_ttl;
-        }
-        // A renewal that was sent slightly early does not bring the next renewal forward.
-        let due_at = if *store_op == StoreOp::Renew { self.renew_at.max(sent_at) } else { sent_at };
-        self.renew_at = if self.suspended_in_call { sent_at } else { due_at + settings.renew_interval };
+        self.timer.on_success(store_op, sent_at, settings);
         let StoreOp::Save(checkpoint, end_offset) = store_op else { return };
         self.saved_at = sent_at;
         self.checkpointer.on_saved(checkpoint, is_current.then_some(*end_offset));
@@ -755,8 +579,6 @@ impl LeaseTerm {
     }
 
     /// Records that a store call has failed or has an unknown result, and schedules a retry with exponential backoff.
-    ///
-    /// For a malformed row, the backoff grows up to `lease_ttl`, because only an operator can correct the row.
     pub(crate) fn on_store_failure(
         &mut self,
         store_op: &StoreOp,
@@ -764,26 +586,13 @@ impl LeaseTerm {
         now: Instant,
         lease_ttl: Duration,
     ) {
-        self.is_call_in_flight = false;
-        let failures = self.retry.as_ref().map_or(0, |retry| retry.failures).saturating_add(1);
-        let is_save = matches!(store_op, StoreOp::Save(..));
-        let max_delay = if error.kind() == StoreErrorKind::UnreadableRow { lease_ttl } else { MAX_RETRY_DELAY };
-        self.retry = Some(StoreRetry {
-            at: now + exponential_backoff(INITIAL_RETRY_DELAY, max_delay, failures),
-            failures,
-            is_save,
-        });
-        if is_save {
+        self.timer.on_failure(store_op, error, now, lease_ttl);
+        if self.timer.is_retrying_save() {
             self.progress.modify(|progress| {
                 progress.failures += 1;
                 progress.error = Some(error.clone());
             });
         }
-    }
-
-    /// Returns whether the last call was a checkpoint write that failed.
-    pub(super) fn is_retrying_save(&self) -> bool {
-        self.retry.is_some_and(|retry| retry.is_save)
     }
 
     /// Returns whether reading has finished, and every record that was read is delivered.
@@ -811,7 +620,7 @@ impl LeaseTerm {
     pub(super) fn view(&self) -> LeaseTermView {
         LeaseTermView {
             epoch: self.held.epoch,
-            deadline: self.deadline,
+            deadline: self.timer.deadline(),
             reading: self.reading,
             is_leaving: self.is_leaving(),
         }
@@ -861,21 +670,6 @@ impl Drop for LeaseTerm {
         self.stop.cancel();
         self.progress.close();
     }
-}
-
-/// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without
-/// the mark, the next owner would take that record for its probe (B3).
-fn newest_ack_mark(
-    (checkpoint, end_offset): (&Checkpoint, u64),
-    other: Option<&QuietMark>,
-    tracker: &Tracker,
-    settings: &Settings,
-) -> Option<QuietMark> {
-    let Checkpoint::After(own) = checkpoint else { return None };
-    if tracker.acked_count() > end_offset || !settings.retries.has_attempt_limit() || settings.resumes_from_sink() {
-        return None;
-    }
-    QuietMark::acked(&tracker.newest_ack().filter(|newest| newest.number != *own)?.number, checkpoint, other)
 }
 
 #[cfg(test)]

@@ -142,7 +142,7 @@ impl Shard {
             self.check_host_suspension(inner, now);
             let is_allowed = is_allowed_in_drain || inner.assignment(record_id.generation()).allows_delivery();
             let Some(term) = inner.term.as_ref().filter(|_| is_allowed) else { return DeliveryDecision::Stale };
-            if is_paused || !term.is_valid_at(now) {
+            if is_paused || !term.timer.is_valid_at(now) {
                 return DeliveryDecision::NotNow;
             }
             if !inner.tracker.redeliver(record_id) {

@@ -41,7 +41,7 @@ impl Shard {
         let is_paused = self.is_paused();
         self.with_lock(|inner| {
             let (generation, frontier) = (inner.tracker.generation(), inner.tracker.ack_frontier());
-            let term = inner.delivering_term(generation).filter(|term| !is_paused && term.is_valid_at(now))?;
+            let term = inner.delivering_term(generation).filter(|term| !is_paused && term.timer.is_valid_at(now))?;
             Some(ProbeLease { record_id: RecordId::for_probe(generation), epoch: term.held.epoch, frontier })
         })
     }

@@ -48,7 +48,7 @@ impl Shard {
     pub(crate) fn can_deliver(&self, generation: u64, now: Instant) -> Result<bool, GenerationOver> {
         self.with_lock(|inner| {
             self.check_host_suspension(inner, now);
-            let is_lease_valid = inner.delivering_term(generation).ok_or(GenerationOver)?.is_valid_at(now);
+            let is_lease_valid = inner.delivering_term(generation).ok_or(GenerationOver)?.timer.is_valid_at(now);
             Ok(is_lease_valid && self.has_capacity(&inner.tracker))
         })
     }

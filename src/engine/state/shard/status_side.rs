@@ -102,7 +102,7 @@ impl Shard {
         self.with_lock(|inner| {
             let tracker = &inner.tracker;
             let unsettled = |is_nacked, deliveries| {
-                let oldest = tracker.oldest_by_nack_state(is_nacked)?.clone();
+                let oldest = tracker.entries().oldest_by_nack_state(is_nacked)?.clone();
                 Some(OpenShard { shard: self.id.clone(), deliveries, oldest })
             };
             report.open.extend(unsettled(false, tracker.in_flight_count()));
@@ -155,7 +155,7 @@ impl Shard {
             (
                 inner.tracker.in_flight_count(),
                 inner.rewound_generation == Some(inner.tracker.generation()),
-                inner.tracker.awaits_dead_letter(),
+                inner.tracker.entries().awaits_dead_letter(),
             )
         });
         if open == 0 || is_rewound || self.context.lifecycle.is_closing_without_drain() {

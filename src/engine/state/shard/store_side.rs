@@ -86,8 +86,8 @@ impl Shard {
                 "the reading of aggregates or the checkpoint has changed, or the mark is malformed",
             );
         }
-        term.origin = context.stream_origin();
-        term.renew_earlier(context.next_renewal_phase(), &context.settings);
+        term.marks.origin = context.stream_origin();
+        term.timer.renew_earlier(context.next_renewal_phase(), &context.settings);
         self.with_lock(|inner| {
             let (window, totals) = (context.settings.weight_window(), (inner.counts.records, inner.counts.bytes));
             term.throughput = lease.weight.map(|weight| WeightMeter::new(weight, window, totals, sent_at));
@@ -255,12 +255,12 @@ impl Shard {
             let is_bounded = store_op == StoreOp::Renew || term.is_leaving();
             if is_bounded
                 && is_at_call_limit
-                && let Some(until) = term.bounded_call_deadline(now, settings)
+                && let Some(until) = term.timer.bounded_call_deadline(now, settings)
             {
                 return NextOp::WaitsUntil(until);
             }
             rate = term.count_commit(&store_op, &inner.tracker, now);
-            term.first_start = first_start;
+            term.marks.first_start = first_start;
             let mark = term.start_store_op(&store_op, &inner.tracker, now, settings);
             let generation = inner.tracker.generation();
             // A draining shard reads nothing, so its row keeps the previous weight.
@@ -291,7 +291,7 @@ impl Shard {
             let is_current = op.generation == inner.tracker.generation();
             // A successful renewal between two attempts to store a checkpoint does not show that checkpoint writes
             // work.
-            if op.store_op != StoreOp::Renew || !term.is_retrying_save() {
+            if op.store_op != StoreOp::Renew || !term.timer.is_retrying_save() {
                 inner.write_failure = None;
             }
             term.on_store_success(&op.store_op, is_current, sent_at, &self.context.settings);

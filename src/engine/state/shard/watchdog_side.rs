@@ -236,7 +236,7 @@ impl Shard {
             if self.is_sink_overloaded(now) {
                 inner.watch.on_overload(now);
             }
-            if is_paused || inner.term.as_ref().is_some_and(|term| !term.is_valid_at(now)) {
+            if is_paused || inner.term.as_ref().is_some_and(|term| !term.timer.is_valid_at(now)) {
                 inner.watch.reset_timers(now);
                 return None;
             }

@@ -306,7 +306,8 @@ impl FailedRecords {
             carried.seen_at = now;
         }
         self.carried_over.take_if(|carried| {
-            let is_passed = has_passed_first && !carried.is_ack_set_failure && !tracker.has_open(&carried.number);
+            let is_passed =
+                has_passed_first && !carried.is_ack_set_failure && !tracker.entries().has_open(&carried.number);
             is_passed || now - carried.seen_at >= FAILURE_RETENTION
         });
     }

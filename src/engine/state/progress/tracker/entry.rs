@@ -6,7 +6,7 @@ use crate::{engine::state::progress::stage::ResequenceStage, types::extended_seq
 
 /// An open record, or a range of settled records that starts after the previous entry and ends at `last_offset`.
 #[derive(Debug)]
-pub(super) struct TrackedRecord {
+pub(crate) struct TrackedRecord {
     pub(super) last_offset: u64,
     pub(super) number: ExtendedSequenceNumber,
     pub(super) state: RecordState,
@@ -30,6 +30,20 @@ pub(super) enum RecordState {
 }
 
 impl TrackedRecord {
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.state, RecordState::Open { .. })
+    }
+
+    /// Returns whether the record is open and has not reached the stage `target`.
+    pub(super) fn is_before(&self, target: ResequenceStage) -> bool {
+        matches!(self.state, RecordState::Open { stage, .. } if stage < target)
+    }
+
+    /// Returns the arrival time of an open record in Kinesis, in Unix milliseconds.
+    pub(super) fn arrived_at(&self) -> Option<i64> {
+        if let RecordState::Open { arrived_at, .. } = self.state { arrived_at } else { None }
+    }
+
     /// Returns whether the watermark may pass this entry: it is settled and has no hold.
     pub(super) fn is_settled(&self) -> bool {
         matches!(self.state, RecordState::Settled) && !self.has_hold

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::*;
+use super::{entries::MERGE_SLACK, *};
 
 fn number(n: u64) -> ExtendedSequenceNumber {
     ExtendedSequenceNumber::new(n.to_string(), 0)
@@ -205,8 +205,8 @@ proptest! {
             let open = model.tickets.len() - model.first - model.settled.len();
             prop_assert_eq!(tracker.unsettled_count(), open);
             prop_assert_eq!(tracker.in_flight_count(), open - model.nacked.len());
-            prop_assert_eq!(tracker.oldest_by_nack_state(true).is_some(), !model.nacked.is_empty());
-            prop_assert_eq!(tracker.oldest_by_nack_state(false).is_some(), tracker.in_flight_count() > 0);
+            prop_assert_eq!(tracker.entries().oldest_by_nack_state(true).is_some(), !model.nacked.is_empty());
+            prop_assert_eq!(tracker.entries().oldest_by_nack_state(false).is_some(), tracker.in_flight_count() > 0);
             prop_assert!(tracker.entries.len() <= 3 * open + 2 * MERGE_SLACK + 2);
         }
     }
