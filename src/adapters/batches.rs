@@ -56,7 +56,6 @@ use crate::{
 /// shard, so that records that are ready in several shards share a batch.
 const DEFAULT_MAX_WAIT: Duration = Duration::from_millis(50);
 
-/// The name of the batch size setting in error messages.
 const SETTING_NAME: &str = "batch size";
 
 /// A stream that groups the deliveries of a [`Subscription`], or of another stream, into batches. Created by
@@ -123,7 +122,6 @@ pub(super) enum DownstreamCapacity {
     Full(usize),
 }
 
-/// The state of a [`Batches`] stream, apart from its pinned source.
 struct BatchingState<T, E> {
     resequencer: Resequencer<T>,
     builder: BatchBuilder<T>,
@@ -200,8 +198,8 @@ impl<S, T, E> Batches<S, T, E> {
         Ok(Self::new(source, size, grouping, Some(read_control)))
     }
 
-    /// Creates a `Batches` stream with the default `max_wait`. The caller has validated `size`. `read_control` is
-    /// `Some` only if `source` is the subscription itself, or its `Tolerant` wrapper.
+    /// The caller has validated `size`. `read_control` is `Some` only if `source` is the subscription itself, or its
+    /// `Tolerant` wrapper.
     fn new(source: S, size: usize, grouping: Grouping, read_control: Option<ReadControl>) -> Self {
         let input = StepInput::new(StepRole::Collector);
         let builder = BatchBuilder::new(size, DEFAULT_MAX_WAIT, grouping, input.stopped_shards().clone());
@@ -290,7 +288,6 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// Sets how the stream groups records into batches.
     pub(super) fn with_grouping(mut self, grouping: Grouping) -> Self {
         self.state.builder.grouping = grouping;
         self
@@ -315,7 +312,6 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    /// Returns the number of batches that are being filled or waiting to be taken.
     pub(super) fn pending_batches(&self) -> usize {
         self.state.builder.len()
     }
@@ -357,7 +353,6 @@ impl<S, T, E> Batches<S, T, E> {
         self.project().state.builder.lift_backpressure(shard);
     }
 
-    /// Nacks the waiting batches and resequenced records of shards that are leaving this instance.
     pub(super) fn nack_leaving(self: Pin<&mut Self>) {
         let state = self.project().state;
         state.builder.nack_matching(|shard| !shard.assignment().allows_new_work());
@@ -369,7 +364,6 @@ impl<S, T, E> Batches<S, T, E> {
         &self.source
     }
 
-    /// Returns whether [`group_by`](Self::group_by) is set.
     pub(super) fn has_keys(&self) -> bool {
         self.state.builder.group_by.is_some()
     }
@@ -484,7 +478,6 @@ where
     }
 }
 
-/// Checks that the batch size is at least 1, and at most the number of records that a single read can return.
 fn check_batch_size(size: usize) -> Result<(), KinesisError> {
     check_range(SETTING_NAME, size, 1, MAX_READ_RECORDS as usize)
 }

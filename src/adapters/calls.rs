@@ -71,7 +71,6 @@ impl<T> Drop for AttemptGuard<T> {
     }
 }
 
-/// The class of a failed call, and the reason to report.
 type CallFailure = Box<(FailureClass, NackReason)>;
 
 /// The output of one call: the delivery and the result of the user's function.
@@ -147,7 +146,6 @@ fn panic_failure<T>(delivery: &Delivery<T>, panic: PanicPayload) -> (FailureClas
     (FailureClass::Nack(Nack::Panicked), panic_reason(delivery, None, panic))
 }
 
-/// Returns the failure class and the nack reason for a call that exceeded its timeout of `limit`.
 pub(super) fn timeout_failure(limit: Duration) -> (FailureClass, NackReason) {
     let reason =
         NackReason::from_message(format_args!("the call took more than {limit:?}: raise timeout(), or make it faster"));
@@ -157,7 +155,6 @@ pub(super) fn timeout_failure(limit: Duration) -> (FailureClass, NackReason) {
 /// The signature of [`call`]. The future is a type parameter because its type cannot be named.
 type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
 
-/// Creates the calls of one step from the user's function.
 struct CallStarter<T, F, Fut> {
     f: F,
     call: CallFn<T, F, Fut>,
@@ -189,7 +186,6 @@ pub(super) struct RetryingCalls<T, F, Fut> {
     retries: RetryQueue<T>,
     refused: RefusedItems<T>,
     starter: CallStarter<T, F, Fut>,
-    /// Whether the last failure was a timeout.
     last_failure_was_timeout: bool,
 }
 
@@ -226,7 +222,6 @@ where
 }
 
 impl<T, F, Fut> RetryingCalls<T, F, Fut> {
-    /// Applies the timeout that the user has chosen.
     fn set_timeout(&mut self, timeout: Duration) {
         self.starter.timeout = Some(timeout);
         self.executor.set_timeout(timeout);
@@ -303,7 +298,6 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         }
     }
 
-    /// Returns the number of failed or refused deliveries that wait for another call.
     #[inline]
     fn pending_retries(&self) -> usize {
         self.retries.len() + self.refused.len()

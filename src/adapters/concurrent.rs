@@ -124,7 +124,6 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         }
     }
 
-    /// Returns whether the source has ended and all futures have finished.
     pub(super) fn is_done(&self) -> bool {
         self.input.has_ended && self.dispatcher.running.is_empty() && self.dispatcher.waiting_count() == 0
     }

@@ -201,8 +201,6 @@ impl<A> FoldState<A> {
 }
 
 impl<S, A, I, F> FoldByShard<S, A, I, F> {
-    /// Creates the `fold_by_shard` stream with its default limits. `init` creates the value of each fold, and `add`
-    /// adds a record to that value.
     pub(super) fn new(source: S, init: I, add: F) -> Self {
         let folds = FoldState {
             limits: FoldLimits { max_weight: 64 << 20, max_wait: Duration::from_mins(1) },
@@ -220,7 +218,6 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
         Self { source, init, add, folds, timer: Timer::default() }
     }
 
-    /// Marks the folds as feeding a built-in sink, which stores their positions.
     #[cfg(feature = "object-store")]
     pub(crate) fn for_builtin_sink(mut self) -> Self {
         self.folds.is_builtin_sink = true;

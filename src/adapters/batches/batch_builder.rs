@@ -104,7 +104,6 @@ pub(super) enum BatchSourceStatus {
     Ended,
 }
 
-/// Holds the batches that are being filled or waiting to be taken.
 #[derive(Debug)]
 pub(super) struct BatchBuilder<T> {
     pub(super) size: usize,
@@ -119,13 +118,11 @@ pub(super) struct BatchBuilder<T> {
     /// The index in `waiting` of the batch that received the most recent record. It may be stale once a batch is
     /// removed.
     last_index: usize,
-    /// The number of small batches that were ended by a change of key.
     small_groups: u64,
     stopped: StoppedShards,
 }
 
 impl<T> BatchBuilder<T> {
-    /// Creates a builder with no open batches, which collects records into batches of at most `size`.
     pub(super) fn new(size: usize, max_wait: Duration, grouping: Grouping, stopped: StoppedShards) -> Self {
         Self {
             size,
@@ -319,12 +316,10 @@ impl<T> BatchBuilder<T> {
         self.waiting.iter().any(|waiting| waiting.is_closed && is_free(waiting.first()))
     }
 
-    /// Returns the number of closed batches whose first record satisfies `is_free`.
     pub(super) fn closed_count(&self, is_free: impl Fn(&Delivery<T>) -> bool) -> usize {
         self.waiting.iter().filter(|waiting| waiting.is_closed && is_free(waiting.first())).count()
     }
 
-    /// Removes and returns the oldest batch that is ready to be yielded and whose first record satisfies `is_free`.
     pub(super) fn take_ready(
         &mut self,
         source_status: BatchSourceStatus,
@@ -356,7 +351,6 @@ impl<T> BatchBuilder<T> {
         self.waiting.get(self.last_index).map(|waiting| waiting.first().handle())
     }
 
-    /// Returns the number of batches, open or closed.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -52,7 +52,6 @@ struct HandlePipeline<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
-    /// Creates the future of the `handle` step, which runs `calls` for the deliveries of `source`.
     pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
         Self {
             pipeline: Some(HandlePipeline { calls, source }),

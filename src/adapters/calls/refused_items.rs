@@ -131,7 +131,6 @@ impl<T> RefusedItems<T> {
         self.queue.due_at(identity).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
-    /// Nacks all items. Called when the step ends.
     pub(super) fn nack_all(&mut self) {
         self.queue.clear();
     }

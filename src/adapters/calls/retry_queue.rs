@@ -121,7 +121,6 @@ impl<T> RetryQueue<T> {
         }
     }
 
-    /// Records a successful call.
     pub(super) fn on_success(&mut self) {
         self.is_failing = false;
     }

@@ -32,8 +32,6 @@ pub(in crate::adapters) struct ChunkBuffer<T, E> {
 }
 
 impl<T, E> ChunkBuffer<T, E> {
-    /// Creates the buffer of a step that makes one call for each chunk. It takes over the open chunk, the pending
-    /// `error` and the end-of-source flag from the chunking adapter that the step replaces.
     pub(super) fn new(mut input: StepInput, open_chunk: OpenChunk<T>, error: Option<E>, has_ended: bool) -> Self {
         input.has_ended = has_ended;
         Self {
@@ -45,7 +43,6 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    /// Returns how long a chunk waits for more items.
     pub(in crate::adapters) fn timeout(&self) -> Duration {
         self.open_chunk.timeout
     }
@@ -102,13 +99,11 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    /// Appends an item to the open chunk, and queues the chunk if that fills it.
     #[inline]
     pub(in crate::adapters) fn push(&mut self, item: T) {
         self.full_chunks.extend(self.open_chunk.add(item));
     }
 
-    /// Makes the open chunk due immediately.
     pub(in crate::adapters) fn flush(&mut self) {
         self.open_chunk.request_flush();
     }

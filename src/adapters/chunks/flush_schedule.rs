@@ -67,7 +67,6 @@ impl ChunkTimes {
     }
 }
 
-/// The state that a step keeps between chunks in order to time the next flush.
 #[derive(Debug, Default)]
 pub(super) struct FlushSchedule {
     previous_chunk_at: Option<Instant>,

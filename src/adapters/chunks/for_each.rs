@@ -81,7 +81,6 @@ impl<S: fmt::Debug, T, Fut, F> fmt::Debug for ForEachChunk<S, T, Fut, F> {
     }
 }
 
-/// The state that both futures share: the source, the running call, and the chunks that are waiting for a call.
 #[pin_project(PinnedDrop)]
 pub(super) struct ChunkCalls<S, T, E, Fut> {
     #[pin]

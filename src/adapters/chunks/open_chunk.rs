@@ -13,7 +13,6 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The chunk that is being filled.
 pub(super) struct OpenChunk<T> {
     items: Vec<T>,
     /// When the first item was added. `None` if the chunk is empty.
@@ -52,12 +51,10 @@ impl<T> OpenChunk<T> {
         }
     }
 
-    /// Marks the chunk as due immediately, unless it is empty.
     pub(super) fn request_flush(&mut self) {
         self.is_flush_requested = !self.items.is_empty();
     }
 
-    /// Records that the step's call for an earlier chunk has ended.
     pub(super) fn on_call_ended(&mut self) {
         self.schedule.on_call_ended(Instant::now());
     }

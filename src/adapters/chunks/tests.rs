@@ -21,7 +21,6 @@ impl From<KinesisError> for Failure {
 
 const LIMIT: Duration = Duration::from_millis(50);
 
-/// A stream that yields what is sent into it.
 fn channel() -> (UnboundedSender<Item>, impl Stream<Item = Item> + Unpin) {
     let (sender, receiver) = unbounded_channel();
     (sender, tokio_stream::wrappers::UnboundedReceiverStream::new(receiver))

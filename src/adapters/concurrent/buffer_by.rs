@@ -79,8 +79,6 @@ impl<S, T, F, Fut> PinnedDrop for BufferBy<S, T, F, Fut> {
 }
 
 impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
-    /// Creates the stream behind `buffer_by`, `buffer_by_key` and `buffer_by_shard`. It runs up to `n` futures of `f`
-    /// concurrently, and one at a time for each key that `queue_by` defines.
     pub(in crate::adapters) fn new(source: S, queue_by: QueueBy<T>, n: usize, f: F) -> Self
     where
         S: Stream,

@@ -84,7 +84,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
         self.running.len()
     }
 
-    /// Returns the number of deliveries that wait for their key or for a slot.
     pub(in crate::adapters) fn waiting_count(&self) -> usize {
         self.keys.queues.len() + self.probed.waiting_count() + self.slots.waiting()
     }
@@ -255,7 +254,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
         }
     }
 
-    /// Returns whether a future for a record of this key queue is running.
     #[cold]
     fn is_running(&self, queue: u64) -> bool {
         self.running.any_tag(|occupied| occupied.queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
@@ -280,8 +278,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
         }
     }
 
-    /// Returns whether a delivery of `shard` can start without queueing: nothing else waits for a slot, no downstream
-    /// step is full, and the shard may take a slot.
     fn can_start_immediately(&self, shard: ShardIndex) -> bool {
         self.slots.waiting() == 0 && !poll_scope::is_held_back() && self.slots.can_acquire(shard)
     }

@@ -75,8 +75,6 @@ pub(in crate::adapters) struct KeyOrder<T> {
 }
 
 impl<T> KeyOrder<T> {
-    /// Creates the empty key queues of a step. `queue_by` decides which deliveries share a queue, and so run one at a
-    /// time.
     pub(super) fn new(queue_by: QueueBy<T>) -> Self {
         Self {
             queue_by,

@@ -11,7 +11,6 @@ use tokio::time::{Duration, Instant};
 /// How long the prefetched items should last.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The maximum number of prefetched items.
 pub(crate) const MAX_ITEMS: usize = 1_000;
 
 /// The counters from which the prefetch target is computed. Updating them does not read the clock.
@@ -21,9 +20,7 @@ pub(crate) struct Prefetch {
     late_streak: usize,
     /// The longest `late_streak` so far.
     max_late_streak: usize,
-    /// When the current rate window started.
     window_start: Option<Instant>,
-    /// The number of calls that have ended in the current window.
     current_window_calls: usize,
     /// The number of calls that ended in the previous window, scaled to [`RATE_WINDOW`].
     previous_window_calls: usize,
@@ -43,7 +40,6 @@ impl Prefetch {
         }
     }
 
-    /// Returns the number of consecutive items that have arrived although their supply was stopped.
     pub(crate) fn late_streak(&self) -> usize {
         self.late_streak
     }

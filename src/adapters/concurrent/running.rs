@@ -116,7 +116,6 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         index
     }
 
-    /// Drops all futures and their tags.
     pub(super) fn clear(&mut self) {
         *self = Self::new();
     }
@@ -156,7 +155,6 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         Poll::Pending
     }
 
-    /// Waits until `due` has a cell.
     #[inline]
     fn poll_due(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.due.is_empty() {

@@ -34,7 +34,6 @@ const IDLE_AFTER: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ShardIndex(usize);
 
-/// The slot count and the waiting items of one shard.
 struct ShardSlots<I> {
     shard: ShardHandle,
     held: usize,
@@ -63,7 +62,6 @@ pub(super) struct Slots<I> {
     turns: SlotTurns<ShardIndex>,
     /// The shards that have items waiting, but whose next item may not start for now.
     suspended: Vec<ShardIndex>,
-    /// The total number of waiting items.
     waiting: usize,
     prefetch: Prefetch,
     /// The shard count of each subscription that has delivered an item to the step.
@@ -83,7 +81,6 @@ pub(super) enum TimeoutKind {
 }
 
 impl<I> Slots<I> {
-    /// Creates the `capacity` slots of a step, all free, which the shards will share.
     pub(super) fn new(capacity: usize, stopped: StoppedShards) -> Self {
         Self {
             capacity,
@@ -111,7 +108,6 @@ impl<I> Slots<I> {
         self.taken < self.capacity
     }
 
-    /// Returns the total number of waiting items.
     #[inline]
     pub(super) fn waiting(&self) -> usize {
         self.waiting
@@ -123,7 +119,6 @@ impl<I> Slots<I> {
         !self.has_free() || !self.turns.is_empty()
     }
 
-    /// Returns the waiting items of all shards.
     pub(super) fn waiting_items(&self) -> impl Iterator<Item = &I> {
         self.shards.iter().flatten().flat_map(|shard| shard.queue.iter())
     }
@@ -135,13 +130,11 @@ impl<I> Slots<I> {
         self.shard_counts.iter().map(ShardCount::get).sum::<usize>().max(self.by_serial.len())
     }
 
-    /// Returns the index of an item's shard, and registers the shard if necessary.
     #[inline]
     pub(super) fn register_shard(&mut self, shard: &ShardHandle) -> ShardIndex {
         self.cached_index(shard).unwrap_or_else(|| self.switch_to(shard))
     }
 
-    /// Returns the index of `shard` if it is the most recently registered shard.
     #[inline]
     pub(super) fn cached_index(&self, shard: &ShardHandle) -> Option<ShardIndex> {
         self.last_shard.filter(|(serial, _)| *serial == shard.key().shard).map(|(_, index)| index)
@@ -370,8 +363,6 @@ impl<I> Slots<I> {
         Some(item)
     }
 
-    /// Applies or lifts the shard's backpressure, according to its queue length, its held slots and its prefetch
-    /// target.
     fn update_backpressure(&mut self, index: ShardIndex) {
         let Some(shard) = &mut self.shards[index.0] else { return };
         shard
@@ -383,14 +374,12 @@ impl<I> Slots<I> {
         !self.suspended.is_empty()
     }
 
-    /// Returns the suspended shards to the rotation.
     pub(super) fn resume(&mut self) {
         self.suspended.drain(..).for_each(|index| self.turns.push(index));
     }
 
     /// Returns how much the step should take from its source while its calls are pending. `behind_keys` is the number
-    /// of items that wait for their key. `NewRecords` polls the source normally, `InFlightOnly` polls it while the
-    /// subscription holds back, so that upstream calls can finish, and `Nothing` does not poll it.
+    /// of items that wait for their key.
     ///
     /// While a slot is free, the step always takes new records, so that one shard cannot block the others. Per-shard
     /// backpressure then bounds the waiting items.

@@ -29,7 +29,6 @@ pub(super) enum KeyWaiter<T> {
 }
 
 impl<T> KeyWaiter<T> {
-    /// Returns whether this entry is a part of a record of which another part has failed.
     pub(super) fn has_failed_sibling(&self) -> bool {
         let Self::Delivery { buffered, .. } = self else { return false };
         buffered.delivery.as_ref().is_some_and(Delivery::is_abandoned_part)

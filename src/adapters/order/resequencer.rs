@@ -80,7 +80,6 @@ pub(crate) struct Resequencer<T> {
 }
 
 impl<T> Resequencer<T> {
-    /// Creates an empty resequencer, which puts the deliveries in `scope` back into shard order.
     pub(crate) fn new(scope: ResequenceScope) -> Self {
         Self {
             scope,
@@ -95,7 +94,6 @@ impl<T> Resequencer<T> {
         }
     }
 
-    /// Returns the number of deliveries that the resequencer holds.
     pub(crate) fn len(&self) -> usize {
         self.parts.records.len() + self.lanes.values().map(ResequencerLane::len).sum::<usize>()
     }
@@ -114,13 +112,11 @@ impl<T> Resequencer<T> {
         self.lanes_to_check.extend(self.lanes.keys());
     }
 
-    /// Nacks all deliveries that the resequencer holds.
     pub(crate) fn clear(&mut self) {
         self.parts = Buffered::default();
         self.lanes.clear();
     }
 
-    /// Nacks the held records of shards that are leaving.
     pub(crate) fn nack_leaving(&mut self) {
         self.lanes.retain(|_, lane| lane.shard.assignment().allows_new_work());
     }

@@ -81,7 +81,6 @@ impl<R: Into<BatchFailures>> From<R> for HandlerResponse {
 /// A failure for which the handler gave no reason.
 const NACKED: BatchItemOutcome = BatchItemOutcome::Failed(Nack::Retry(None), NackReason::Nacked);
 
-/// The outcome of one item in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BatchItemOutcome {
     Done,
@@ -96,7 +95,6 @@ impl BatchItemOutcome {
     }
 }
 
-/// The action to take after a handler call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BatchAction {
     /// Settle the records, with one outcome for each item.
@@ -108,7 +106,6 @@ pub(super) enum BatchAction {
 }
 
 impl BatchAction {
-    /// Returns whether at least one record succeeded.
     pub(super) fn has_succeeded(&self) -> bool {
         matches!(self, Self::Settle(item_outcomes) if item_outcomes.contains(&BatchItemOutcome::Done))
     }

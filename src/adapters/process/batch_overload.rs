@@ -61,7 +61,6 @@ pub(super) struct SinkCapacity {
     pub(super) pacer: RetryPacer,
 }
 
-/// The overload state of one batch: its current backoff, and the size of its next call.
 pub(super) struct BatchOverload {
     size: CallSize,
     last_call: Option<StartedCall>,
@@ -76,7 +75,6 @@ impl BatchOverload {
         Self { size: CallSize::NEW, last_call: None, has_waited: false, overload: None }
     }
 
-    /// Returns the maximum number of items in the batch's next call.
     pub(super) fn max_items(&self, capacity: &SinkCapacity) -> usize {
         capacity.pacer.items_per_turn().filter(|_| self.overload.is_some()).unwrap_or(self.size.max_items())
     }

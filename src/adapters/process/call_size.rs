@@ -102,7 +102,6 @@ impl CallSize {
         accepted_calls_before: 0,
     };
 
-    /// Returns the maximum number of items in the batch's next call.
     pub(super) fn max_items(self) -> usize {
         match self.fallback {
             Fallback::Immediate { items, .. } | Fallback::AfterBackoff { items, .. } => items,
@@ -166,7 +165,6 @@ impl CallSize {
         }
     }
 
-    /// Moves on to the next call of the search, after the refusal of a call with `sent` items.
     fn advance_search(&mut self, sent: usize, known: KnownFit) {
         self.fallback = match self.fallback {
             Fallback::Immediate { items, refused } => self.after_refused_fallback(items, refused, known),

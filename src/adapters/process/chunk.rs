@@ -16,7 +16,6 @@ use crate::{
     },
 };
 
-/// Where a chunk comes from, and how it has fared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
     /// The rows have come from the source, and the chunk has not given up the call yet.

@@ -61,7 +61,6 @@ struct WaitingChunk<T> {
     until: Instant,
 }
 
-/// The event that a poll of a [`ChunkWriter`] has observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriterEvent {
     CallSucceeded,
@@ -93,7 +92,6 @@ pub(super) struct ChunkWriter<T, F, Fut: Future> {
 }
 
 impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
-    /// Creates an idle writer for the chunks of `buffer`.
     pub(super) fn new<E>(handler: Handler<F, Fut>, buffer: &ChunkBuffer<Delivery<T>, E>) -> Self {
         Self {
             handler,
@@ -129,12 +127,10 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
         self.gate.holds_rows() || !self.parked.is_empty()
     }
 
-    /// Returns whether any failed parts are waiting for their next attempt.
     pub(super) fn has_retries(&self) -> bool {
         self.retries.due_at().is_some()
     }
 
-    /// Returns the parked chunks, except those that only wait for a retry.
     fn active_chunks(&self) -> impl Iterator<Item = &Chunk<T>> {
         self.parked.iter().map(|parked| &parked.chunk).filter(|chunk| !chunk.sub_batches.awaits_retry())
     }

@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-/// How the last call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallResultKind {
     /// The result is the same for all items.
@@ -190,12 +189,10 @@ impl<T> CurrentCall<T> {
     }
 }
 
-/// Returns whether all items of this sub-batch belong to the same record.
 pub(super) fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {
     sub_batch.deliveries.windows(2).all(|pair| pair[0].handle().key() == pair[1].handle().key())
 }
 
-/// Returns whether this sub-batch goes to a sink that stores its position.
 pub(super) fn sink_stores_position<T>(sub_batch: &Batch<T>) -> bool {
     sub_batch.deliveries.first().is_some_and(|first| first.stage() == ResequenceStage::SINK)
 }

@@ -19,7 +19,6 @@ use crate::{
     util::timer::Timer,
 };
 
-/// The handler of a step, with the settings of its calls.
 pub(super) struct Handler<F, Fut: Future> {
     call: F,
     /// A pointer keeps the result's type parameters, which only inference can choose, out of the step's type.
@@ -32,7 +31,6 @@ impl<F, Fut: Future> Handler<F, Fut> {
         Self { call, interpret, timeout: None }
     }
 
-    /// Starts the call for `sub_batch`, which `sub_batches` has chosen.
     pub(super) fn start<T>(
         &mut self,
         mut sub_batches: SubBatches<T>,
@@ -73,7 +71,6 @@ pub(super) struct HandlerCall<T, Fut: Future> {
     _watch: Option<WatchedCalls>,
 }
 
-/// The result of a [`HandlerCall`], which returns the batch to the caller.
 pub(super) struct FinishedCall<T> {
     pub(super) sub_batches: SubBatches<T>,
     /// Whether at least one item of the call succeeded.

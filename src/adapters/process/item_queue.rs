@@ -65,14 +65,12 @@ impl<T> ItemQueue<T> {
         (1..=len).rfind(ends_record).or_else(|| (len + 1..items.len()).find(ends_record)).unwrap_or(items.len())
     }
 
-    /// Removes the first `len` items.
     pub(super) fn take_front(&mut self, len: usize) -> Batch<T> {
         let items =
             if len < self.items().len() { self.items_mut().drain(..len).collect() } else { self.0.take().into() };
         Batch::from_deliveries(items)
     }
 
-    /// Puts `items` before all others.
     pub(super) fn push_front(&mut self, items: Vec<Delivery<T>>) {
         if self.is_empty() {
             *self.items_mut() = items.into();

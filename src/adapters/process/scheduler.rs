@@ -122,7 +122,6 @@ where
     F: FnMut(Arc<Batch<T>>) -> Fut,
     Fut: Future,
 {
-    /// Returns the current limits of a built-in sink, or else `n` concurrent calls of any size.
     pub(super) fn limits(&self) -> WriteLimits {
         self.builtin_sink_limits
             .as_ref()
@@ -304,8 +303,7 @@ where
         self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
     }
 
-    /// Advances the delayed batches that satisfy `predicate`. The other delayed batches keep their order. A delayed
-    /// batch waits for its next handler call without holding a slot, for example during a retry backoff.
+    /// Advances the delayed batches that satisfy `predicate`. The other delayed batches keep their order.
     fn resume_delayed(&mut self, predicate: impl Fn(&Self, &DelayedBatch<T>) -> bool) {
         for _ in 0..self.delayed.len() {
             match self.delayed.pop_front() {

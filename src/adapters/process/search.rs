@@ -60,12 +60,10 @@ impl SearchHistory {
         (2 * self.recovered_items).max(1)
     }
 
-    /// Returns how often a call for a single item is repeated after a plain error, before the item counts as failed.
     pub(super) fn repeats(&self) -> u32 {
         self.repeats
     }
 
-    /// Records the result of a call for items that had failed alone.
     pub(super) fn on_retry(&mut self, event: SearchEvent) {
         self.recovered_items = if let SearchEvent::Written(items) = event { items } else { 0 };
         if self.recovered_items > 0 {
@@ -94,7 +92,6 @@ enum SearchPhase {
     Resuming { size: usize },
 }
 
-/// The search in one batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Search {
     phase: SearchPhase,
@@ -120,7 +117,6 @@ impl Search {
         if let SearchPhase::Halving { suspects, .. } = self.phase { suspects } else { 1 }
     }
 
-    /// Returns the maximum size of the next call.
     pub(super) fn max_items(&self, history: &SearchHistory) -> usize {
         let size = match self.phase {
             SearchPhase::Inactive => return history.limit.max_items(),

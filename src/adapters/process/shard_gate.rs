@@ -51,7 +51,6 @@ pub(super) fn generation(shard: &ShardHandle) -> Generation {
     (key.shard, key.record_id.generation())
 }
 
-/// Returns a shard handle for each shard generation that occurs in `rows`.
 fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
     let runs = rows.chunk_by(|row, next| row.handle().shares_generation(next.handle()));
     runs.map(|run| (generation(run[0].handle()), run[0].handle())).collect()
@@ -71,7 +70,6 @@ pub(super) struct ShardGate<T> {
 }
 
 impl<T> ShardGate<T> {
-    /// Creates an empty gate, which lists the shards that it stops in `stopped`.
     pub(super) fn new(stopped: StoppedShards) -> Self {
         Self { held: BTreeMap::new(), stopped, recheck_at: None, last_nacked: HashMap::default() }
     }
@@ -121,12 +119,10 @@ impl<T> ShardGate<T> {
         }
     }
 
-    /// Removes and nacks the rows of shards that are draining or lost.
     pub(super) fn nack_leaving(&mut self, rows: &mut Vec<Delivery<T>>) {
         self.nack_unless(rows, Assignment::allows_new_work);
     }
 
-    /// Removes and nacks the rows of the shards whose assignment `keeps` does not accept.
     pub(super) fn nack_unless(&mut self, rows: &mut Vec<Delivery<T>>, keeps: fn(Assignment) -> bool) {
         let shards = generations(rows).into_iter();
         let leaving: HashSet<Generation> =
@@ -136,7 +132,6 @@ impl<T> ShardGate<T> {
         }
     }
 
-    /// Nacks the held rows of shards that are draining or lost.
     pub(super) fn nack_held_leaving(&mut self) {
         let is_leaving = |rows: &Buffered<Vec<Delivery<T>>>| !rows.records[0].handle().assignment().allows_new_work();
         let leaving: Vec<_> = self.held.extract_if(.., |_, rows| is_leaving(rows)).collect();
@@ -172,7 +167,6 @@ impl<T> ShardGate<T> {
         rows.push(row);
     }
 
-    /// Nacks all held rows.
     pub(super) fn clear(&mut self) {
         self.held.clear();
         self.recheck_at = None;

@@ -48,7 +48,6 @@ use crate::{
     },
 };
 
-/// Limits on the number of shards that are written concurrently, and on the size of each call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteLimits {
     pub(crate) max_shards: usize,
@@ -56,7 +55,6 @@ pub(crate) struct WriteLimits {
     pub(crate) max_items: usize,
 }
 
-/// Whether a batch comes from `process` or from `process_chunks`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BatchKind {
     /// A batch from `process`, whose records belong to one generation of one shard.
@@ -100,11 +98,9 @@ pub(super) struct SubBatches<T> {
     _work_hold: Option<FlowControlHold>,
 }
 
-/// The next step in processing a batch.
 pub(super) enum SubBatchStep<T> {
     /// Call the handler with this sub-batch.
     Call(Arc<Batch<T>>),
-    /// Wait for this long.
     Delay(Duration),
     /// Wait until this time and check again, because earlier records are held elsewhere.
     AwaitEarlier(Instant),
@@ -115,8 +111,6 @@ pub(super) enum SubBatchStep<T> {
 }
 
 impl<T> SubBatches<T> {
-    /// Creates the state that takes one batch through its handler calls, halving and retries. `ordered_sink` is set if
-    /// the batch has to keep its order, and `supports_trials` is true for a built-in sink.
     pub(super) fn new(batch: Batch<T>, step: StepId, ordered_sink: Option<SinkId>, supports_trials: bool) -> Self {
         let work = batch.deliveries.first().map(|first| FlowControlHold::for_work(first.handle()));
         Self {
@@ -142,7 +136,6 @@ impl<T> SubBatches<T> {
         }
     }
 
-    /// Creates the state that takes one chunk of `process_chunks` through its handler calls.
     pub(super) fn from_chunk(rows: ItemQueue<T>, step: StepId, ordered_sink: Option<SinkId>) -> Self {
         let mut sub_batches = Self::new(Batch::default(), step, ordered_sink, false);
         (sub_batches.kind, sub_batches.queued) = (BatchKind::Chunk, rows);
@@ -162,7 +155,6 @@ impl<T> SubBatches<T> {
         self.overload.refused_for(now)
     }
 
-    /// Returns the failed items that wait for their next attempt.
     pub(super) fn failed_items(&self) -> &[Delivery<T>] {
         self.retry.as_ref().map_or(&[], |(failed, _)| &failed.deliveries)
     }
@@ -176,14 +168,12 @@ impl<T> SubBatches<T> {
         &mut self.queued
     }
 
-    /// Lets `filter` remove any of the items that wait for a call.
     pub(super) fn filter_queued(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) {
         if self.queued.filter(filter) {
             self.search.reset();
         }
     }
 
-    /// Lets `filter` remove any of the failed items that wait for their next attempt.
     pub(super) fn filter_failed(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) {
         if let Some((failed, _)) = &mut self.retry {
             filter(&mut failed.deliveries);
@@ -196,7 +186,6 @@ impl<T> SubBatches<T> {
         self.call.is_unsettled()
     }
 
-    /// Returns whether the handler rejected an item in the last call.
     pub(super) fn has_rejected(&self) -> bool {
         self.call.last_result == CallResultKind::Rejection
     }
@@ -211,7 +200,6 @@ impl<T> SubBatches<T> {
         self.retry.is_some() && !self.call.is_unsettled()
     }
 
-    /// Returns whether no item is left to call, retry or settle.
     pub(super) fn is_done(&self) -> bool {
         self.queued.is_empty() && self.retry.is_none() && !self.call.is_unsettled()
     }
@@ -281,7 +269,6 @@ impl<T> SubBatches<T> {
         None
     }
 
-    /// Records the start of a call, and returns the step that shares `sub_batch` with the handler.
     fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
         self.overload.on_call_start(capacity, Instant::now());
         SubBatchStep::Call(self.call.start(self.step, sub_batch))

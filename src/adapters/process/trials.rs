@@ -13,7 +13,6 @@ use crate::{
 /// a wasted call.
 const MAX_TRIALS_PER_FAILURE: usize = 5;
 
-/// Which of the waiting records get a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrialStrategy {
     /// Try the last record, which is the farthest from a run of poison records. If that is refused too, collect more
@@ -25,7 +24,6 @@ pub(crate) enum TrialStrategy {
     Each,
 }
 
-/// The outcome of a trial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TrialOutcome {
     Succeeded,

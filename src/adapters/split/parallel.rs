@@ -31,7 +31,6 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
 }
 
 impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
-    /// Creates a decoder that passes the records of `source` to `jobs`, which decodes them on the blocking pool.
     pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
         let mut input = StepInput::new(StepRole::Worker);
         input.set_length(source.size_hint().1);
@@ -146,7 +145,6 @@ pub struct ParallelSplitEach<S, T, U, E, F> {
 
 #[cfg(test)]
 impl<S: Stream, T, U, E, F> ParallelSplitEach<S, T, U, E, F> {
-    /// Overrides the number of threads, like [`ParallelDecodeEach::threads`].
     pub(crate) fn threads(self, threads: usize) -> Self {
         Self { decoder: self.decoder.threads(threads), ..self }
     }

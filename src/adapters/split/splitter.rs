@@ -29,7 +29,6 @@ pub(super) struct Splitter<U> {
 }
 
 impl<U> Splitter<U> {
-    /// Creates the state of a `split_each` step, which has no parts to yield yet.
     pub(super) fn new() -> Self {
         let input = StepInput::new(StepRole::Worker);
         let held = HeldParts::new(input.stopped_shards().clone());

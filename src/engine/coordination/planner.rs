@@ -149,7 +149,6 @@ impl Planner {
         planner
     }
 
-    /// Returns the next action for the coordinator to perform, if any.
     pub(crate) fn poll_action(&mut self) -> Option<PlannerAction> {
         self.actions.pop_front()
     }
@@ -238,7 +237,6 @@ impl Planner {
         }
     }
 
-    /// Queues a listing of the shards, and records it as in flight.
     fn start_listing(&mut self) {
         self.listings.on_started();
         self.checks.newer_stream.on_listing_started();
@@ -429,7 +427,6 @@ impl Planner {
         }
     }
 
-    /// Applies the lookups of unlisted shards, and continues the pass.
     fn on_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, local: &LocalState, now: Instant) {
         self.state.stream.apply_lookups(lookups, now);
         self.act_on_rows(local, now);

@@ -34,9 +34,6 @@ pub(super) enum FirstStart {
 impl FirstStart {
     /// Finds when the consumer first started, which `latest` and `ago` count from for a shard without a checkpoint.
     /// That is the earliest start time that `rows` hold, either in a `began/1` mark or as a timestamp checkpoint.
-    ///
-    /// Returns `FirstStart::ThisSubscription` if no row has a checkpoint, so that this start is the first, and
-    /// `FirstStart::Unknown` if the consumer has started before but no row still holds the time.
     pub(super) fn from_rows(rows: &[&Lease], has_unreadable_rows: bool) -> Self {
         // An unreadable row may have a checkpoint.
         if !has_unreadable_rows && rows.iter().all(|row| row.checkpoint.is_none()) {

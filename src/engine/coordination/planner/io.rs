@@ -29,7 +29,6 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The stream and the start positions with which a planner is created.
 #[derive(Debug)]
 pub(crate) struct PlannerStart {
     /// When the stream was created, in Unix milliseconds.
@@ -66,7 +65,6 @@ pub(crate) enum PlannerInput {
     PassEnded,
 }
 
-/// The result of a listing.
 #[derive(Debug)]
 pub(crate) struct ListingResult {
     pub(crate) started_at: Instant,
@@ -209,7 +207,6 @@ impl OpenStep {
     }
 }
 
-/// Why a shard is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenPurpose {
     /// The shard continues at the checkpoint in its row.
@@ -224,7 +221,6 @@ pub(crate) enum OpenPurpose {
     Reposition(Instant),
 }
 
-/// The parameters with which a shard's reader starts.
 #[derive(Clone, Debug)]
 pub(crate) struct ReaderPlan {
     /// Whether the sink's position determines where the reader starts, if there is a sink.
@@ -240,7 +236,6 @@ pub(crate) struct ReaderPlan {
     pub(crate) is_first_start_unknown: bool,
 }
 
-/// The result of an [`OpenStep`].
 #[derive(Debug)]
 pub(crate) enum OpenOutcome {
     Done,

@@ -19,7 +19,6 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The state that the planner keeps between inputs and exposes through a [`PassContext`].
 #[derive(Debug)]
 pub(super) struct PlannerState {
     pub(super) identity: SubscriptionIdentity,

@@ -24,7 +24,6 @@ use crate::{
     types::id::ShardId,
 };
 
-/// The readiness of every known shard.
 pub(super) type ReadinessMap = BTreeMap<ShardId, ShardReadiness>;
 
 /// The stream's creation time, known shards and start position. The whole value is replaced when the stream is
@@ -61,8 +60,6 @@ enum DiscoveryPhase {
 }
 
 impl StreamState {
-    /// Creates the planner's `StreamState`, with no known shards, at startup or after the stream was recreated. `start`
-    /// is where shards without a checkpoint open.
     pub(super) fn new(created: Option<i64>, start: ResolvedStart) -> Self {
         let (shards, held_by_others) = (ShardList::default(), BTreeSet::new());
         Self {
@@ -77,7 +74,6 @@ impl StreamState {
         }
     }
 
-    /// Applies the lookups of unlisted shards, and remembers the shards that they prove removed.
     pub(super) fn apply_lookups(&mut self, lookups: Vec<(ShardId, LookupResult)>, now: Instant) {
         let removed = self.shards.apply_lookups(lookups, now);
         self.removed.extend(removed);
@@ -273,7 +269,6 @@ impl NewerStreamCheck {
         self.newest_at_request = self.newest_seen;
     }
 
-    /// Records that the service reported the stream's creation time.
     pub(super) fn on_creation_time_checked(&mut self) {
         self.last_checked = self.newest_at_request;
     }

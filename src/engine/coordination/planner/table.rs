@@ -60,7 +60,6 @@ pub(super) struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Creates the planner's view of the lease table for the instance `me`, with no rows until the first read.
     pub(super) fn new(me: Arc<str>, settings: &Settings, now: Instant) -> Self {
         Self {
             me,
@@ -111,7 +110,6 @@ impl LeaseTable {
         self.rows.get(shard)
     }
 
-    /// Returns the shard's row if it is malformed.
     pub(super) fn unreadable_row(&self, shard: &ShardId) -> Option<&UnreadableLease> {
         self.unreadable.iter().find(|row| row.key.shard == *shard)
     }
@@ -152,7 +150,6 @@ impl LeaseTable {
         row.owner.as_ref().is_some_and(|owner| *owner != self.me)
     }
 
-    /// Returns whether the owner of `row` has this instance's owner id.
     pub(super) fn has_my_owner_id(&self, row: &Lease) -> bool {
         row.owner.as_ref() == Some(&self.me)
     }
