@@ -70,7 +70,6 @@ pub(crate) mod gauges;
 mod outcome;
 mod pipeline_state;
 
-/// State shared by the tasks, the stream and the deliveries of one subscription.
 #[derive(Debug)]
 pub(crate) struct SubscriptionContext {
     pub(crate) consumer: Arc<str>,
@@ -125,7 +124,6 @@ pub(crate) struct SubscriptionContext {
     pub(crate) sink_has_progress: OnceCell<bool>,
     pub(crate) pauses: ShardPauses,
     pub(crate) watchdog: SubscriptionWatchdogState,
-    /// The number of leases taken so far.
     leases_taken: AtomicU32,
     /// The user's record limit for the next read of any shard, or 0 if the user has set none (R7).
     read_limit: AtomicU32,
@@ -142,7 +140,6 @@ pub(crate) struct SubscriptionContext {
 }
 
 impl SubscriptionContext {
-    /// Creates the context of a subscription that is about to start.
     pub(crate) fn new(
         identity: SubscriptionIdentity,
         settings: Settings,
@@ -197,7 +194,6 @@ impl SubscriptionContext {
         })
     }
 
-    /// Returns the account and the region of the stream, once the stream has been described.
     pub(crate) fn stream_origin(&self) -> Option<StreamOrigin> {
         StreamOrigin::new(self.arn.get()?, self.service.region())
     }
@@ -227,7 +223,6 @@ impl SubscriptionContext {
         self.siblings.get_or_init(Arc::default)
     }
 
-    /// Returns whether `other` has the same consumer, owner and lease store.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         self.consumer == other.consumer && self.owner == other.owner && Arc::ptr_eq(&self.store, &other.store)
     }
@@ -245,7 +240,6 @@ impl SubscriptionContext {
         .await
     }
 
-    /// Reads all of this consumer's lease rows for `stream`, without batching.
     pub(crate) async fn read_leases_for_stream(&self, stream: &str) -> Result<Leases, StoreError> {
         self.await_lease_read(self.store.read_leases(&self.consumer, stream)).await
     }
@@ -272,7 +266,6 @@ impl SubscriptionContext {
         )))
     }
 
-    /// Logs a lease store failure that is not specific to a shard, and queues it for the stream to yield.
     pub(crate) fn report_store_failure(&self, action: &'static str, source: StoreError) {
         self.log_store_failure(None, action, &source);
         let error = KinesisError::Store { stream: Arc::clone(&self.stream), shard: None, action, source };
@@ -340,7 +333,6 @@ impl SubscriptionContext {
         lock(&self.failures).set_row_error(error, Instant::now());
     }
 
-    /// Records that a call for `work` succeeded, which ends any ongoing failure of that work.
     pub(crate) fn on_work_succeeded(&self, work: SubscriptionWork) {
         lock(&self.failures).on_success(work);
     }
@@ -509,7 +501,6 @@ impl SubscriptionContext {
         2 * if self.fan_out_consumer.get().is_some() { HEARTBEAT } else { poll_interval }
     }
 
-    /// Returns the failures that no success has ended yet.
     pub(crate) fn ongoing_failures(&self) -> Vec<OngoingFailure> {
         lock(&self.failures).ongoing(Instant::now())
     }
@@ -521,12 +512,10 @@ impl SubscriptionContext {
             .map(|error| NackReason::from_message(ErrorChain(error)))
     }
 
-    /// Returns the number of errors so far, by class.
     pub(crate) fn error_counts(&self) -> ErrorCounts {
         lock(&self.failures).error_counts()
     }
 
-    /// Returns the last `Loss` error and the time since it occurred.
     pub(crate) fn last_loss(&self) -> Option<(KinesisError, Duration)> {
         lock(&self.failures).last_loss(Instant::now())
     }
@@ -589,7 +578,6 @@ impl SubscriptionContext {
         (f64::from(self.leases_taken.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract()
     }
 
-    /// Returns the number of leases taken so far.
     pub(crate) fn leases_taken(&self) -> u64 {
         self.leases_taken.load(Ordering::Relaxed).into()
     }
@@ -628,7 +616,7 @@ impl SubscriptionContext {
         Some(self.read_limit.load(Ordering::Relaxed)).filter(|records| *records > 0)
     }
 
-    /// Sets the maximum number of records to request per read. Each shard applies it from its next read.
+    /// Each shard applies it from its next read.
     pub(crate) fn set_read_limit(&self, records: Option<u32>) {
         self.read_limit.store(records.unwrap_or(0), Ordering::Relaxed);
     }
@@ -666,7 +654,6 @@ impl Drop for FailSubscriptionOnDrop {
     }
 }
 
-/// Identifies a subscription: the stream that it reads, its consumer, and the owner id under which it takes leases.
 #[derive(Clone, Debug)]
 pub(crate) struct SubscriptionIdentity {
     pub(crate) consumer: Arc<str>,

@@ -19,14 +19,15 @@ use crate::{
     util::watched::Watched,
 };
 
-/// The stage of a subscription's lifecycle.
 #[derive(Clone, Debug)]
 pub(crate) enum LifecycleStage {
-    /// The subscription is reading.
     Running,
     /// Reading has stopped, and deliveries in flight can be settled until `until`. `drains` is `false` if the close has
     /// no drain, or the drain was ended early.
-    Closing { until: Instant, drains: bool },
+    Closing {
+        until: Instant,
+        drains: bool,
+    },
     /// The leases are released, and no delivery is valid.
     Over(Arc<CloseReport>),
 }
@@ -40,7 +41,6 @@ pub(crate) struct CloseRequest {
     pub(crate) is_signal: bool,
 }
 
-/// The reason why a subscription closes.
 #[derive(Clone, Debug)]
 pub(crate) enum CloseCause {
     /// The program requested the close. Calls that outlast the drain are cancelled (L9).
@@ -94,7 +94,6 @@ impl Lifecycle {
         matches!(self.cause(), Some(CloseCause::ReachedStop))
     }
 
-    /// Returns whether the program or a signal has started the close.
     pub(crate) fn is_stopped(&self) -> bool {
         matches!(self.cause(), Some(CloseCause::Request | CloseCause::Signal))
     }
@@ -108,12 +107,10 @@ impl Lifecycle {
         self.stage.read(|stage| matches!(stage, LifecycleStage::Over(_)))
     }
 
-    /// Returns the close report, or `None` until the subscription is over.
     pub(crate) fn report(&self) -> Option<Arc<CloseReport>> {
         self.stage.read(|stage| if let LifecycleStage::Over(report) = stage { Some(Arc::clone(report)) } else { None })
     }
 
-    /// Returns the stage as it appears in the statistics.
     pub(crate) fn state(&self) -> SubscriptionState {
         self.stage.read(|stage| match stage {
             LifecycleStage::Running => SubscriptionState::Running,
@@ -192,7 +189,6 @@ impl Lifecycle {
         });
     }
 
-    /// Marks the subscription as over, with `report` as its close report.
     pub(crate) fn finish(&self, report: CloseReport) {
         self.stage.modify(|stage| {
             self.is_running.store(false, SeqCst);
@@ -229,7 +225,6 @@ impl Lifecycle {
         _ = timeout_at(planned.deadline, is_ended).await;
     }
 
-    /// Waits until the subscription is over, and returns its close report.
     pub(crate) async fn wait_over(&self) -> Arc<CloseReport> {
         let over = self.stage.wait_for(|stage| match stage {
             LifecycleStage::Over(report) => Some(Arc::clone(report)),

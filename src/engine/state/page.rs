@@ -30,7 +30,6 @@ use crate::{
 /// The location and summary of an aggregated record in a page.
 #[derive(Clone, Copy, Debug)]
 struct Aggregate {
-    /// The index of the record in the page.
     index: usize,
     contents: AggregateSummary,
 }
@@ -74,7 +73,6 @@ impl Drop for HeldBytes {
 pub(crate) struct Page {
     generation: u64,
     records: PageRecords,
-    /// The index of the next record.
     next: usize,
     /// The remaining aggregated records, in page order.
     aggregates: vec::IntoIter<Aggregate>,
@@ -136,8 +134,6 @@ impl Page {
         self.records.len() - self.next + usize::try_from(open + extra_entries).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether this aggregated record is split into its user records. That requires deaggregation to be
-    /// enabled, and the record to contain all keys that its user records refer to.
     fn should_deaggregate(&self, aggregate: &Aggregate) -> bool {
         self.deaggregation.is_enabled && aggregate.contents.has_all_keys
     }
@@ -158,7 +154,6 @@ impl Page {
         self.next += 1;
     }
 
-    /// Returns the shard generation in which the page was read.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
@@ -187,12 +182,10 @@ impl Page {
         self.records.arrived_at(self.next - usize::from(self.open_aggregate.is_some()))
     }
 
-    /// Returns the next record's [`Aggregate`], or `None` if that record is not aggregated.
     fn next_aggregate(&self) -> Option<&Aggregate> {
         self.aggregates.as_slice().first().filter(|aggregate| aggregate.index == self.next)
     }
 
-    /// Returns whether all entries have been taken.
     pub(crate) fn is_empty(&self) -> bool {
         self.open_aggregate.is_none() && self.next >= self.records.len()
     }

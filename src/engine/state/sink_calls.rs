@@ -18,7 +18,6 @@ use crate::{
     types::id::ShardId,
 };
 
-/// A handle for calling the sink's [`ProgressStore`] on behalf of one shard, with a timeout on each call.
 pub(crate) struct SinkCalls {
     context: Arc<SubscriptionContext>,
     store: Arc<dyn ProgressStore>,
@@ -67,9 +66,6 @@ impl SinkCalls {
         }
     }
 
-    /// Returns a [`SinkResponses`] without any shard, to collect the results of queries to the sink. It is initialized
-    /// with the subscription's cached `has_outlived_leases`: whether a sink without epochs has a position for a shard
-    /// that has no checkpoint.
     pub(crate) fn empty_responses(&self) -> SinkResponses {
         SinkResponses {
             has_outlived_leases: self.context.sink_outlived_leases.get() == Some(&true),
@@ -175,7 +171,6 @@ pub(crate) fn discard_deleted_stream_end(mut claim: SinkClaim, lineage: &Lineage
     claim
 }
 
-/// Awaits a call to the sink, and fails it after [`SINK_CALL_TIMEOUT`].
 async fn with_sink_timeout<T>(call: SinkFuture<'_, T>) -> Result<T, SinkError> {
     let timed_out = |_| Err(format!("no answer within {SINK_CALL_TIMEOUT:?}").into());
     timeout(SINK_CALL_TIMEOUT, call).await.unwrap_or_else(timed_out)

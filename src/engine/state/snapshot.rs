@@ -16,7 +16,7 @@ use crate::{
     types::record::system_time,
 };
 
-/// Returns the current statistics of a subscription and its shards. This briefly takes a few locks per shard.
+/// This briefly takes a few locks per shard.
 pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> SubscriptionStats {
     let gauges = &context.gauges;
     let bytes_held = context.budget.held_bytes() + context.small_event_budget.held_bytes();

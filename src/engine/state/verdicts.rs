@@ -133,7 +133,6 @@ mod log {
         }
     }
 
-    /// Identifies a record by its shard and sequence number.
     pub(crate) type VerdictKey = (ShardId, SequenceNumber);
 
     /// A log with one verdict for each delivery of each record. It records nothing until it is enabled.
@@ -141,7 +140,6 @@ mod log {
     pub(crate) struct VerdictLog(OnceLock<Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>>);
 
     impl VerdictLog {
-        /// Starts recording verdicts.
         pub(crate) fn enable(&self) {
             self.0.get_or_init(|| Watched::new(HashMap::new()));
         }
@@ -153,7 +151,6 @@ mod log {
             self.0.get().map(|log| open(log, (shard.clone(), number.clone())))
         }
 
-        /// Returns the verdicts on a record, one for each delivery.
         pub(crate) fn verdicts_for(&self, key: &VerdictKey, drops: &DueDrops) -> Vec<Verdict> {
             let read = |attempts: &Vec<OpenVerdict>| attempts.iter().map(|attempt| attempt.read(drops)).collect();
             self.0.get().and_then(|log| log.read(|records| records.get(key).map(read))).unwrap_or_default()
@@ -172,8 +169,6 @@ mod log {
         }
     }
 
-    /// Appends a new open verdict to the test log's entry for the record `key`, and returns a handle to it. The handle
-    /// follows the delivery, and records its outcome.
     #[cold]
     fn open(log: &Watched<HashMap<VerdictKey, Vec<OpenVerdict>>>, key: VerdictKey) -> OpenVerdict {
         let verdict = OpenVerdict(Arc::default());

@@ -58,8 +58,7 @@ impl BlockedShard {
 
 impl WaitingShards {
     /// Registers a listener, and returns its waker slot. The slot is woken whenever a shard starts to drain or becomes
-    /// blocked by its unsettled records, until the caller drops it. A step that fills chunks listens so that it can
-    /// flush early.
+    /// blocked by its unsettled records, until the caller drops it.
     pub(crate) fn listen(&self) -> Arc<AtomicWaker> {
         let listener = Arc::new(AtomicWaker::new());
         let mut listeners = lock(&self.listeners);
@@ -68,8 +67,6 @@ impl WaitingShards {
         listener
     }
 
-    /// Wakes the steps that fill chunks, because a shard has started to drain or is blocked by unsettled records that
-    /// their open chunks may hold.
     pub(crate) fn wake_listeners(&self) {
         let listeners: Vec<_> = lock(&self.listeners).iter().filter_map(Weak::upgrade).collect();
         for listener in listeners {
@@ -88,8 +85,7 @@ impl WaitingShards {
     }
 
     /// Adds `shard` and wakes the listeners if the shard is newly blocked, or updates its entry if it is already
-    /// listed. Call this whenever a shard stops delivering. A shard is blocked if it has unsettled records and has
-    /// reached `max_in_flight` or its end. The listeners are steps that may hold those records in an open chunk.
+    /// listed. Call this whenever a shard stops delivering.
     pub(crate) fn add_if_blocked(&self, shard: &Arc<Shard>) {
         let Some(blockage) = shard.blockage() else { return };
         let now = Instant::now();
@@ -112,8 +108,7 @@ impl WaitingShards {
     }
 
     /// Returns the blocked shards that may be waiting for an open chunk of `chunk_len` items. Also removes the entries
-    /// of shards that are not blocked any more. The step that fills the chunk uses the result to decide whether to
-    /// flush early.
+    /// of shards that are not blocked any more.
     pub(crate) fn waiting_for_chunk(&self, chunk_len: usize, now: Instant) -> Vec<ShardWait> {
         let mut waits = Vec::new();
         lock(&self.blocked).retain(|_, known| {

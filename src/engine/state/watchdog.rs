@@ -66,11 +66,6 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     tokio::spawn(watch.instrument(span));
 }
 
-/// Runs one watchdog check.
-///
-/// It first samples the progress of all shards, and then checks each shard for a stall against the combined progress.
-/// It also updates the lag trend, rechecks the catch-up turns and the read budget, and carries out a deferred
-/// `stop_after_rejections` once no dead letter is pending.
 fn check_shards(
     context: &SubscriptionContext,
     shards: &Shards,

@@ -11,7 +11,6 @@ use crate::{
     types::id::{SequenceNumber, ShardId},
 };
 
-/// Flags for the warnings that have already been logged.
 #[derive(Debug, Default)]
 pub(super) struct GivenAdvice {
     dropped: AtomicBool,
@@ -37,13 +36,10 @@ pub(super) struct GivenAdvice {
     unknown_first_start: AtomicBool,
 }
 
-/// Sets the flag, and returns `true` if it was not set before.
 fn is_first_time(is_logged: &AtomicBool) -> bool {
     !is_logged.swap(true, Ordering::Relaxed)
 }
 
-/// Logs a line at the given level, with the context's stream and consumer, unless the named [`GivenAdvice`] flag is
-/// already set.
 macro_rules! log_once {
     ($context:ident.$advice:ident => $level:ident, $($line:tt)+) => {
         if is_first_time(&$context.given_advice.$advice) {
@@ -72,8 +68,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that good records may be given up because the sink appears overloaded and the
-    /// handler reports that as an ordinary error (B13).
     pub(crate) fn warn_of_unreported_overload(&self, error: &str) {
         log_once!(
             self.overload => warn, ?error,
@@ -83,7 +77,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that `unavailable` results for a single shard keep pausing all shards (B2).
     pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &NackReason) {
         log_once!(
             self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
@@ -93,8 +86,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the pages of paused or blocked shards fill the read budget, so that other
-    /// shards cannot read (A5).
     pub(crate) fn warn_of_parked_pages(&self, waited: Duration) {
         log_once!(
             self.parked_pages => warn, ?waited, bytes_held = self.budget.held_bytes(),
@@ -122,7 +113,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that `split_each` was dropped while it still held back `left` parts (B11).
     pub(crate) fn warn_of_dropped_parts(&self, left: usize) {
         log_once!(
             self.dropped_parts => warn, left,
@@ -131,8 +121,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the subscription was dropped before a step could settle `left` of its records
-    /// (B12). Does nothing if `left` is zero.
     pub(crate) fn warn_of_dropped_subscription(&self, left: usize) {
         if left > 0 && is_first_time(&self.given_advice.closed_early) {
             tracing::warn!(
@@ -153,7 +141,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that the program polls the subscription after `handle` has closed it (B9).
     pub(crate) fn warn_of_read_after_handle(&self) {
         log_once!(
             self.closed_early => warn,
@@ -163,8 +150,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that keyed batches are emitted early because more than `max_groups` keys are
-    /// active (A11).
     pub(crate) fn warn_of_many_groups(&self, max_groups: usize) {
         log_once!(
             self.many_groups => warn, max_groups,
@@ -172,7 +157,6 @@ impl SubscriptionContext {
         );
     }
 
-    /// Warns, once per subscription, that batches end early because their key changes (A11).
     pub(crate) fn warn_of_small_groups(&self) {
         log_once!(
             self.small_groups => warn,
@@ -231,8 +215,6 @@ impl SubscriptionContext {
         }
     }
 
-    /// Warns, once per subscription, that records are older than `max_age`, and states whether they are skipped or
-    /// become dead letters (A8).
     pub(crate) fn warn_of_too_old(&self, shard: &ShardId, action: TooOld) {
         if is_first_time(&self.given_advice.old_records) {
             let max_age = self.settings.max_age.limit.unwrap_or_default();

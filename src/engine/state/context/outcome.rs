@@ -31,7 +31,6 @@ impl SubscriptionContext {
         }
     }
 
-    /// Completes and logs `report`, ends the stream, and marks the subscription as over.
     pub(crate) fn finish(&self, mut report: CloseReport, totals: RecordTotals) {
         report.acknowledged = totals.acknowledged.saturating_sub(report.unconfirmed_drops);
         self.pipeline.due_drops.abandon();

@@ -32,9 +32,7 @@ pub(crate) struct PipelineState {
     pub(crate) pending_work: AtomicUsize,
     /// Whether the most recently taken lease is kept only in memory, and so ends with the process.
     pub(crate) leases_in_memory: AtomicBool,
-    /// Whether the pipeline ends in `handle`.
     pub(crate) ends_in_handle: AtomicBool,
-    /// Whether the pipeline ends in `process_chunks`.
     pub(crate) ends_in_process_chunks: AtomicBool,
     /// Whether the pipeline ends in `process` or a built-in sink.
     pub(crate) ends_in_process: AtomicBool,
@@ -53,7 +51,6 @@ pub(crate) struct PipelineState {
     pub(crate) input_end: Arc<InputEnd>,
     /// Whether the pipeline contains a step that collects chunks.
     pub(crate) has_chunks: AtomicBool,
-    /// Whether the pipeline contains a `split_each`.
     pub(crate) has_split_each: AtomicBool,
     /// Whether any record has been inserted into an `AckSet`, by a fold or by the user.
     pub(crate) has_sets: AtomicBool,
@@ -76,7 +73,6 @@ pub(crate) struct PipelineState {
 }
 
 impl PipelineState {
-    /// Returns the highest resequencing stage that any delivery has reached.
     pub(crate) fn reached_stage(&self) -> ResequenceStage {
         ResequenceStage(self.last_stage.load(Ordering::Relaxed))
     }

@@ -34,7 +34,6 @@ const MAX_TRACKED_FUNCTIONS: usize = 64;
 /// The number of ended streaks of several records that each function remembers.
 const MAX_SHARED_STREAKS: usize = 1_024;
 
-/// Describes a failed attempt to the breaker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedAttempt {
     pub(crate) function: UserFunction,
@@ -101,7 +100,6 @@ impl FunctionHealth {
         history.first_failure <= self.last_success && !self.is_open() && !self.was_in_outage(history)
     }
 
-    /// Returns whether the function's current streak holds the breaker open.
     fn is_open(&self) -> bool {
         self.streak.as_ref().is_some_and(FunctionFailureStreak::is_open)
     }
@@ -151,7 +149,6 @@ pub(super) struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a closed circuit breaker. `seed` seeds the jitter of the probes.
     pub(super) fn new(max_backoff: Duration, seed: u64) -> Self {
         Self {
             max_backoff,
@@ -277,7 +274,6 @@ impl Breaker {
         self.functions.iter_mut().find_map(|health| health.wait.as_mut()?.on_poll())
     }
 
-    /// Returns whether a requested probe is still needed, because `function` has not succeeded since.
     pub(super) fn needs_probe(&self, function: UserFunction) -> bool {
         self.functions.iter().any(|health| health.function == function && health.wait.is_some())
     }
@@ -418,8 +414,6 @@ impl Breaker {
         }
     }
 
-    /// Returns whether the record with this `history` is probably poison, because its function has since succeeded for
-    /// another call.
     pub(super) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
         self.functions.iter().any(|health| health.function == history.function && health.is_suspected_poison(history))
     }
@@ -430,7 +424,6 @@ impl Breaker {
         self.functions.iter().any(|health| health.failure_since_success.is_some())
     }
 
-    /// Returns whether the breaker is open, so that only probes are delivered.
     pub(super) fn is_open(&self) -> bool {
         self.probes.is_some()
     }
@@ -458,7 +451,6 @@ impl Breaker {
         self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(self.clock, max_probe, now))
     }
 
-    /// Records that the stream delivered a record as part of the current probe.
     pub(super) fn on_probe_delivered(&mut self) {
         if let Some(probes) = &mut self.probes {
             probes.on_delivered();

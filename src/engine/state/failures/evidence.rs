@@ -50,9 +50,8 @@ impl From<StepCall> for ObservedSuccess {
 }
 
 impl ObservedSuccess {
-    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise. A
-    /// tick is the breaker's logical time. Only a call that started after a failure shows that the function works
-    /// again.
+    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise. Only
+    /// a call that started after a failure shows that the function works again.
     ///
     /// `UserFunction::ManuallySettlingCode` is the user's code that settles deliveries manually. An arrival at a
     /// resequencing stage is a success of that code in all earlier stages, and an ack is a success of that code in
@@ -87,7 +86,6 @@ pub(crate) struct FailureHistory {
 }
 
 impl FailureHistory {
-    /// Returns the history of a record that has first failed in `function` at `tick`.
     pub(super) fn new(function: UserFunction, tick: FailureTick) -> Self {
         Self {
             function,

@@ -88,7 +88,6 @@ impl EvidenceWait {
         }
     }
 
-    /// Records that the subscription is being polled, and takes the request for a probe.
     pub(super) fn on_poll(&mut self) -> Option<ProbeRequest> {
         self.unpolled_since = None;
         self.request.take().map(|(shard, target)| ProbeRequest { shard, target, misses: self.misses })

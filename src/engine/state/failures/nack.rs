@@ -19,19 +19,16 @@ use crate::{
     engine::state::{failures::streak::FailureSymptom, progress::assignment::Assignment},
 };
 
-/// The reason why a record is not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Nack {
     /// With `None`, the attempt failed, and the next follows after the normal backoff. With a delay, the record is
     /// postponed, which uses no attempt.
     Retry(Option<Duration>),
-    /// The library cancelled the call because it timed out.
     TimedOut,
     /// The call panicked (A15).
     Panicked,
     /// The handler reported that the sink is down.
     Unavailable,
-    /// The handler reported that no attempt can succeed.
     Reject,
     /// The delivery was dropped without an outcome.
     Dropped,
@@ -69,7 +66,6 @@ impl Nack {
     }
 }
 
-/// The action to take for a nacked record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disposition {
     /// This instance retries the record after the given delay.
@@ -101,10 +97,6 @@ impl Disposition {
 
 /// Decides what happens to a nacked record, assuming that its shard is still being delivered (A7, A8). `attempts` is
 /// the number of attempts that count towards `max_attempts`.
-///
-/// A retryable record with attempts left is redelivered after a delay. A record that is too old may be skipped. Any
-/// other record becomes a dead letter, or is yielded in an error if dead letters are not configured or its dead letter
-/// was refused.
 ///
 /// Pass the result to [`apply_assignment`] to account for a shard that is draining or lost.
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {

@@ -8,14 +8,11 @@ use crate::{
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
 
-/// The payload of a panic.
 pub(crate) type PanicPayload = Box<dyn Any + Send>;
 
-/// Describes a call that panicked.
 #[derive(Debug)]
 pub(crate) struct PanickedCall<'a> {
     pub(crate) shard: &'a ShardId,
-    /// The first record passed to the call.
     pub(crate) first: ExtendedSequenceNumber,
     /// The last record passed to the call, or `None` if the call had a single record.
     pub(crate) last: Option<ExtendedSequenceNumber>,
@@ -24,7 +21,6 @@ pub(crate) struct PanickedCall<'a> {
     pub(crate) panics_for_every_record: bool,
 }
 
-/// How to handle a caught panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PanicAction {
     /// Treat the panic as a failed attempt.
@@ -35,8 +31,6 @@ enum PanicAction {
     RethrowBroken,
 }
 
-/// Decides whether a panic only fails its call or is rethrown. It only fails the call if the record can eventually
-/// become a dead letter, and the function does not panic for every record.
 fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> PanicAction {
     if !retries.has_dead_letters() {
         PanicAction::RethrowUnconfigured
@@ -47,7 +41,6 @@ fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> Panic
     }
 }
 
-/// Converts a panic payload into a nack reason that contains the panic message.
 fn panic_reason(panic: &PanicPayload) -> NackReason {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     NackReason::from_message(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))

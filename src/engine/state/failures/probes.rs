@@ -16,7 +16,6 @@ use crate::{
     engine::state::failures::evidence::FailureTick,
 };
 
-/// Specifies which records the stream may deliver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryFilter {
     pub(crate) allows_new: bool,
@@ -26,10 +25,8 @@ pub(crate) struct DeliveryFilter {
 }
 
 impl DeliveryFilter {
-    /// The filter for a closed breaker, which allows every record.
     pub(crate) const ALL: Self = Self { allows_new: true, allows_redeliveries: true, next_probe_at: None };
 
-    /// Returns a filter that allows no record, and has to be checked again at `time`.
     pub(crate) fn none_until(time: Instant) -> Self {
         Self { allows_new: false, allows_redeliveries: false, next_probe_at: Some(time) }
     }
@@ -58,8 +55,6 @@ pub(super) struct OutageProbes {
 }
 
 impl OutageProbes {
-    /// Creates the schedule for a breaker that has just opened. The first probe is due after the initial backoff, and
-    /// `seed` seeds the jitter.
     pub(super) fn new(seed: u64, now: Instant) -> Self {
         // Jitter can double a delay, so the base delay is capped at half of the maximum.
         let backoff =
@@ -99,12 +94,10 @@ impl OutageProbes {
         }
     }
 
-    /// Returns whether a call that started at `start_tick` belongs to the current probe.
     pub(super) fn includes(&self, start_tick: FailureTick) -> bool {
         self.start_tick.is_some_and(|probe| probe <= start_tick)
     }
 
-    /// Records that the stream delivered a record of the current probe.
     pub(super) fn on_delivered(&mut self) {
         self.remaining = self.remaining.saturating_sub(1);
     }

@@ -39,7 +39,6 @@ pub(crate) struct SharedBreaker {
     awaits_success: AtomicBool,
     clock: AtomicU64,
     breaker: Mutex<Breaker>,
-    /// The source of jitter for retry delays.
     pub(crate) jitter: Jitter,
     backoff: Mutex<JitteredBackoff>,
 }
@@ -59,7 +58,6 @@ impl SharedBreaker {
         }
     }
 
-    /// Returns the start tick for a call that starts now.
     #[inline]
     pub(crate) fn current_tick(&self) -> FailureTick {
         FailureTick(self.clock.load(Relaxed))
@@ -90,7 +88,6 @@ impl SharedBreaker {
         self.update(|breaker| breaker.on_success(success, Instant::now()))
     }
 
-    /// Runs `change` on the locked breaker, and refreshes the lock-free copies before releasing the lock.
     fn update<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
         let mut breaker = lock(&self.breaker);
         let result = change(&mut breaker);

@@ -30,7 +30,6 @@ pub(crate) enum FailureSymptom {
     Panic,
 }
 
-/// An unbroken run of failures of one function.
 #[derive(Debug)]
 pub(super) struct FunctionFailureStreak {
     /// The tick of the first failure. `since` is its time.
@@ -53,7 +52,6 @@ pub(super) struct FunctionFailureStreak {
     failed_at: Instant,
     reason: NackReason,
     last_symptom: FailureSymptom,
-    /// Whether a handler has reported that the sink is unavailable.
     is_declared: bool,
     /// Whether some record's last attempt was not counted, because no success had shown that the function works.
     pub(super) has_exempted_last_attempt: bool,
@@ -84,8 +82,7 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Adds a failure to the function's streak, from which the circuit breaker detects an outage. `new_records` is the
-    /// number of failed records that had not failed earlier in this streak.
+    /// `new_records` is the number of failed records that had not failed earlier in this streak.
     pub(super) fn record_failure(
         &mut self,
         symptom: FailureSymptom,
@@ -121,9 +118,6 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Opens the circuit breaker at the failure with this `tick` if the streak indicates an outage.
-    ///
-    /// That is the case after an `unavailable` result, or after [`MIN_OUTAGE_RECORDS`] records or groups have failed.
     pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
         let failed = self.ungrouped + self.groups.len() as u64;
         // One failed write is no evidence of an outage, however large it is, and probes would be written as tiny files.
@@ -141,8 +135,6 @@ impl FunctionFailureStreak {
         self.opened.is_some()
     }
 
-    /// Returns whether the outage was declared by a handler or inferred, or `None` if this streak has not opened the
-    /// circuit breaker.
     pub(super) fn outage(&self) -> Option<OutageKind> {
         self.is_open().then_some(if self.is_declared { OutageKind::Declared } else { OutageKind::Inferred })
     }

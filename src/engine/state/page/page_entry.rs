@@ -18,16 +18,16 @@ pub(crate) enum PageEntry {
     Plain(RetainedRecord),
     /// An aggregated record that is not split into its user records (R12). `lacks_keys` is `true` if it cannot be
     /// split, because a user record refers to a key that the record does not contain, or a key is too long.
-    Aggregated { record: RetainedRecord, lacks_keys: bool },
-    /// An aggregated record without user records.
+    Aggregated {
+        record: RetainedRecord,
+        lacks_keys: bool,
+    },
     EmptyAggregate,
     /// A user record that belongs to another shard, and that the subscription discards.
     OutsideHashRange,
 }
 
 impl PageEntry {
-    /// Creates the entry for a whole Kinesis record. `aggregate` summarizes the contents if the record is aggregated.
-    /// Otherwise the record's envelope is decoded into headers and payload.
     #[inline]
     pub(super) fn new(
         record: RecordView,

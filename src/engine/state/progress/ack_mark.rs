@@ -117,7 +117,6 @@ pub(crate) fn from_last_owner(row: &Lease) -> Option<QuietMark> {
     (epoch.parse() == Ok(row.epoch) && !row.is_foreign).then(|| text.into())
 }
 
-/// The result of [`encode`].
 #[derive(Debug, Default)]
 pub(crate) struct EncodedAckMark {
     /// `None` if the mark would list no settled record.
@@ -127,7 +126,7 @@ pub(crate) struct EncodedAckMark {
 }
 
 /// Encodes `runs` of settled and unsettled records as an `acks/1` mark of at most `limit` bytes, and truncates the runs
-/// that do not fit. The shard's next owner reads the mark from the lease row, and skips the settled records.
+/// that do not fit.
 ///
 /// The mark starts at the offset `from`, because the checkpoint covers every record below it.
 pub(crate) fn encode<'a>(
@@ -220,8 +219,7 @@ pub(crate) struct AckMark {
 }
 
 impl AckMark {
-    /// Decodes an `acks/1` mark, which lists the settled records after a checkpoint. Returns `None` if the text is
-    /// malformed, or was written in a different [`AckMarkContext`].
+    /// Returns `None` if the text is malformed, or was written in a different [`AckMarkContext`].
     pub(crate) fn decode(text: &str, mark_context: AckMarkContext<'_>) -> Option<Self> {
         let (body, _) = text.rsplit_once(' ')?;
         // A mark that counts whole records ends before the first aggregated record, so it is valid in every mode.
@@ -258,7 +256,6 @@ impl AckMark {
         self.runs.last().map_or(0, |run| run.end)
     }
 
-    /// Returns the run that contains `offset`, and all later runs.
     pub(crate) fn runs_from(&self, offset: u64) -> &[AckRun<'static>] {
         &self.runs[self.runs.partition_point(|run| run.end <= offset)..]
     }

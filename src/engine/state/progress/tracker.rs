@@ -128,8 +128,6 @@ impl Tracker {
         true
     }
 
-    /// Removes the settled entries at the front of the queue, and advances the watermark over them. The watermark is
-    /// the end of the settled prefix, up to which a checkpoint may be stored.
     #[inline]
     fn advance_watermark(&mut self) {
         while let Some(TrackedRecord { last_offset, number, .. }) = self.entries.pop_settled() {
@@ -188,8 +186,6 @@ impl Tracker {
             && self.watermark().is_some_and(|watermark| record_id.offset < watermark.end_offset || record_id.is_probe())
     }
 
-    /// Creates the tracker of a shard that has delivered no record yet. It tracks which deliveries are settled, and so
-    /// how far the checkpoint may advance.
     pub(crate) fn new() -> Self {
         Self {
             generation: 0,
@@ -229,12 +225,10 @@ impl Tracker {
         }
     }
 
-    /// Returns whether any record was read and is not delivered yet.
     pub(crate) fn has_undelivered(&self) -> bool {
         !self.undelivered.is_empty()
     }
 
-    /// Returns whether every record that was read is delivered and settled.
     pub(crate) fn is_drained(&self) -> bool {
         self.unsettled_count() == 0 && self.undelivered.is_empty()
     }
@@ -337,7 +331,7 @@ impl Tracker {
     }
 
     /// Removes the checkpoint hold of an `AckSet` that contains `records` records, and advances the watermark if
-    /// possible. The hold kept the watermark before the set's first record. Returns `false` if the hold is stale.
+    /// possible. Returns `false` if the hold is stale.
     pub(crate) fn release_hold(&mut self, CheckpointHold { record_id, sink }: CheckpointHold, records: usize) -> bool {
         let Some((index, holds)) = self.find_index(record_id).zip(self.holds.get_mut(&record_id.offset)) else {
             return false;
@@ -396,9 +390,6 @@ impl Tracker {
         self.reach_stage_slow(record_id, target)
     }
 
-    /// Implements [`reach_stage`](Self::reach_stage) for the general case, in which the record has to be looked up and
-    /// the gap may have to be searched for. The gap is the first open record that has not reached the resequencing
-    /// stage `target`. Returns `true` if no gap precedes the record.
     fn reach_stage_slow(&mut self, record_id: RecordId, target: ResequenceStage) -> bool {
         if let Some((stage, _)) = self.stages_mut(record_id) {
             *stage = target;
@@ -434,9 +425,8 @@ impl Tracker {
         true
     }
 
-    /// Returns the first open record that has not reached the resequencing stage `target`. The resequencer of that
-    /// stage holds back all later records until this record arrives or is settled. The search resumes at a cursor that
-    /// is cached for each stage.
+    /// Returns the first open record that has not reached the resequencing stage `target`. The search resumes at a
+    /// cursor that is cached for each stage.
     pub(crate) fn first_gap(&mut self, target: ResequenceStage) -> Option<BlockingRecord> {
         let index = self.gap_cursors.iter().position(|(stage, _)| *stage == target).unwrap_or_else(|| {
             self.gap_cursors.push((target, 0));
@@ -460,7 +450,6 @@ impl Tracker {
         self.arrivals
     }
 
-    /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.find_index(record_id).is_some_and(|index| self.entries[index].is_open())
     }
@@ -470,12 +459,10 @@ impl Tracker {
         self.probes_until = self.probes_until.max(self.next_offset + records as u64);
     }
 
-    /// Returns the oldest open record, and the time of its first delivery.
     pub(crate) fn first_open(&self) -> Option<(RecordId, Instant)> {
         self.entries.first_open().map(|(offset, delivered_at)| (self.record_id(offset), delivered_at))
     }
 
-    /// Returns the oldest record that is in an `AckSet`, and the time of its first delivery.
     pub(crate) fn first_in_set(&self) -> Option<(RecordId, Instant)> {
         self.holds.first_key_value().map(|(offset, holds)| (self.record_id(*offset), holds.delivered_at))
     }
@@ -547,7 +534,6 @@ impl Tracker {
         self.find_index(record_id).is_some_and(|index| self.entries.mark_given_up(index))
     }
 
-    /// Iterates over the unsettled records that get no more attempts, oldest first.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = RecordId> {
         self.entries.given_up().map(|offset| self.record_id(offset))
     }
@@ -605,13 +591,12 @@ impl Tracker {
     }
 
     /// Returns the arrival time before which every record was delivered and no record waits for a redelivery, in Unix
-    /// milliseconds. The statistics report it as a time-based watermark.
+    /// milliseconds.
     pub(crate) fn delivered_until(&self) -> Option<i64> {
         self.entries.first_nacked().map_or_else(|| self.undelivered.delivered_until(), TrackedRecord::arrived_at)
     }
 
-    /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds. The
-    /// statistics report it as a time-based watermark.
+    /// Returns the arrival time before which every record is settled or in an `AckSet`, in Unix milliseconds.
     pub(crate) fn acked_until(&self) -> Option<i64> {
         self.entries
             .iter()
@@ -651,12 +636,10 @@ impl Tracker {
         self.entries.open_count() + self.records_in_sets
     }
 
-    /// Returns the number of open records, which are unsettled and not in an `AckSet`.
     pub(crate) fn open_count(&self) -> usize {
         self.entries.open_count()
     }
 
-    /// Returns the number of open records that do not wait for a redelivery.
     pub(crate) fn open_in_flight_count(&self) -> usize {
         self.entries.open_count() - self.entries.nacked_count()
     }
@@ -693,18 +676,15 @@ impl Tracker {
             && self.entries.open_count() < max_in_flight.saturating_mul(2)
     }
 
-    /// Returns the sequence number of the oldest unsettled record, and the time of its first delivery.
     pub(crate) fn oldest_unsettled(&self) -> Option<(&SequenceNumber, Instant)> {
         Some((self.entries.front()?.number.sequence_number(), self.oldest_times()?.0))
     }
 
-    /// Returns the `stage` and `reset_from` fields of a record, or `None` if the record is not open.
     fn stages_mut(&mut self, record_id: RecordId) -> Option<(&mut ResequenceStage, &mut Option<ResequenceStage>)> {
         self.entries.stages_mut(self.find_index(record_id)?)
     }
 
     /// Builds the [`BlockingRecord`] for an entry that is open, or is the first record of an unsettled `AckSet`.
-    /// Resequencers, sinks and the watchdog use it to find out why the record holds up the shard.
     fn describe_unsettled(&self, entry: &TrackedRecord) -> BlockingRecord {
         let sinks =
             entry.has_hold.then(|| self.holds.get(&entry.last_offset)).flatten().map_or(&[][..], |holds| &holds.sinks);

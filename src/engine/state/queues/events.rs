@@ -94,7 +94,6 @@ impl Redelivery {
     }
 }
 
-/// The queue of errors and redeliveries for the stream to yield.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionEvents {
     /// Whether the queue has changed since the stream last checked. The stream reads this flag for every record, so it
@@ -107,7 +106,6 @@ pub(crate) struct SubscriptionEvents {
     queue: Mutex<EventQueue>,
 }
 
-/// The state of [`SubscriptionEvents`] that is behind the lock.
 #[derive(Debug, Default)]
 struct EventQueue {
     /// At most one error per shard and priority. Errors about the whole stream have `None` as their shard.
@@ -137,8 +135,6 @@ enum ErrorPriority {
 }
 
 impl ErrorPriority {
-    /// Classifies an error for the stream's event queue, which keeps one error per shard and kind. The kind also
-    /// determines the order in which a shard's errors are yielded.
     fn for_error(error: &KinesisError) -> Self {
         match error {
             KinesisError::CheckpointLost { .. } => Self::CheckpointLost,
@@ -150,14 +146,10 @@ impl ErrorPriority {
     }
 }
 
-/// An event that the stream takes from [`SubscriptionEvents`].
 #[derive(Debug)]
 pub(crate) enum SubscriptionEvent {
-    /// An error to yield.
     Error(KinesisError),
-    /// A nacked record whose redelivery is due.
     Redelivery(Redelivery),
-    /// The subscription is over.
     End,
 }
 
@@ -207,7 +199,7 @@ impl SubscriptionEvents {
         }
     }
 
-    /// Returns whether reading has finished, and no redelivery or error is queued. Deferred errors are not considered.
+    /// Returns whether reading has finished, and no redelivery or error is queued.
     pub(crate) fn is_finished(&self) -> bool {
         let queue = lock(&self.queue);
         queue.finishing && queue.redeliveries.is_empty() && queue.errors.is_empty()
@@ -233,23 +225,19 @@ impl SubscriptionEvents {
         drop(dropped);
     }
 
-    /// Wakes the stream so that it rechecks its state.
     pub(crate) fn wake(&self) {
         self.update(|_| ());
     }
 
-    /// Clears the change flag, and returns whether anything changed since the last call.
     #[inline]
     pub(crate) fn take_changed(&self) -> bool {
         self.changed.load(Ordering::Relaxed) && self.changed.swap(false, Ordering::Acquire)
     }
 
-    /// Returns whether anything changed since the last call to [`take_changed`](Self::take_changed).
     pub(crate) fn has_changed(&self) -> bool {
         self.changed.load(Ordering::Acquire)
     }
 
-    /// Registers the waker to wake at the next change.
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
@@ -269,13 +257,10 @@ impl SubscriptionEvents {
         queue.redeliveries.pop_first().map(SubscriptionEvent::Redelivery)
     }
 
-    /// Returns when the next redelivery is due.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         lock(&self.queue).redeliveries.first_key().map(|(at, _)| at)
     }
 
-    /// Runs `change` on the locked queue, then sets the change flag and wakes the stream.
-    ///
     /// Records that `change` removes must be returned, and dropped by the caller. Dropping a record may wake a task,
     /// which must not happen under the lock.
     fn update<T>(&self, change: impl FnOnce(&mut EventQueue) -> T) -> T {

@@ -30,7 +30,6 @@ pub(crate) struct Wakeups {
 }
 
 impl Wakeups {
-    /// Wakes the renewer because a lease store call is due for `shard`.
     pub(crate) fn wake_renewer(&self, shard: &ShardId) {
         if lock(&self.shards).insert(shard.clone()) {
             self.renewer.notify_one();
@@ -57,12 +56,10 @@ impl Wakeups {
         self.shard_ended.notify_one();
     }
 
-    /// Returns a future that completes after [`on_shard_ended`](Self::on_shard_ended) is called.
     pub(crate) fn shard_ended(&self) -> Notified<'_> {
         self.shard_ended.notified()
     }
 
-    /// Returns a future that completes after [`request_stream_check_now`](Self::request_stream_check_now) is called.
     pub(crate) fn listing_requested(&self) -> Notified<'_> {
         self.list.notified()
     }
@@ -72,7 +69,6 @@ impl Wakeups {
         self.pass.notify_one();
     }
 
-    /// Returns a future that completes after [`request_pass`](Self::request_pass) is called.
     pub(crate) fn pass_requested(&self) -> Notified<'_> {
         self.pass.notified()
     }
@@ -83,13 +79,11 @@ impl Wakeups {
         self.needs_stream_check.store(true, Ordering::Relaxed);
     }
 
-    /// Like [`request_stream_check`](Self::request_stream_check), but also requests an immediate listing.
     pub(crate) fn request_stream_check_now(&self) {
         self.request_stream_check();
         self.list.notify_one();
     }
 
-    /// Returns whether a stream check was requested since the last call.
     pub(crate) fn take_stream_check(&self) -> bool {
         self.needs_stream_check.swap(false, Ordering::Relaxed)
     }

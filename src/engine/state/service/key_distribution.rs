@@ -27,10 +27,8 @@ use crate::{
 /// The minimum time between two describe calls. All readers share each call.
 const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The timeout for a describe call.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Decides whether foreign user records may be discarded, based on the stream's record distribution mode.
 #[derive(Debug)]
 pub(crate) struct KeyDistribution {
     /// Whether the stream was ever seen in AUTO mode. The flag is never cleared, because records written under AUTO
@@ -50,8 +48,6 @@ impl Default for KeyDistribution {
 }
 
 impl KeyDistribution {
-    /// Records the distribution mode from a stream description, and warns the first time that it is AUTO. In that mode
-    /// Kinesis ignores partition keys, so user records must not be discarded for their hash keys.
     pub(crate) fn on_described(&self, stream: &str, summary: &StreamSummary) {
         if summary.ignores_keys && !self.was_auto.swap(true, Ordering::Relaxed) {
             tracing::warn!(

@@ -11,7 +11,6 @@ use tokio::{
 
 use crate::{client::kinesis::Service, error::service::ServiceFailure};
 
-/// How long a successful response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// How long a failure is cached. This is also the timeout for the call.
@@ -23,7 +22,6 @@ pub(crate) struct RetentionUnavailable;
 
 type RetentionResult = Result<Option<Duration>, RetentionUnavailable>;
 
-/// A cache of the stream's retention period, shared by all readers.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionCache {
     last: Mutex<Option<(Instant, RetentionResult)>>,

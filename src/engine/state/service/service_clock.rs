@@ -26,7 +26,6 @@ pub(crate) struct ServiceClock {
 }
 
 impl ServiceClock {
-    /// Creates an estimate of the Kinesis service's clock. The time is unknown until the first calibration.
     pub(crate) fn new() -> Self {
         Self {
             started_at: Instant::now(),
@@ -42,8 +41,6 @@ impl ServiceClock {
         self.millis_at_start.store(millis_at_start, Ordering::Relaxed);
     }
 
-    /// Calibrates the clock with the time that a response has just reported, if any, and stores that time for
-    /// [`last_reported`](Self::last_reported).
     pub(crate) fn on_response(&self, reported: Option<ServiceTime>) {
         if let Some(ServiceTime(unix_millis)) = reported {
             self.last_reported.store(unix_millis, Ordering::Relaxed);

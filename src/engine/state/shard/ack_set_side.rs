@@ -42,8 +42,7 @@ impl Shard {
     }
 
     /// Settles an `AckSet` of `records` records, which starts at `hold` and ends at `last`. If the shard has progressed
-    /// beyond its earlier failures, also clears those failures. This releases the set's checkpoint hold, so that the
-    /// checkpoint may pass its records.
+    /// beyond its earlier failures, also clears those failures.
     pub(crate) fn settle_set(&self, hold: CheckpointHold, last: RecordId, records: usize) {
         let has_moved = self.settle(&[], |inner, _| {
             inner.mark_written(last);

@@ -14,7 +14,6 @@ pub(crate) struct Blockage {
     in_flight: usize,
 }
 
-/// Why a shard cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockageCause {
     MaxInFlight,
@@ -68,13 +67,12 @@ impl Blockage {
 }
 
 impl Shard {
-    /// Returns whether an unsettled record of the shard has failed.
     pub(crate) fn has_failed_record(&self) -> bool {
         self.with_lock(|inner| inner.watch.failed_records.any_open(&inner.tracker))
     }
 
     /// Returns the blockage if the shard, or its children, cannot deliver until records are settled: the shard has
-    /// reached `max_in_flight` or its end. Steps that fill chunks use it to decide whether to flush early.
+    /// reached `max_in_flight` or its end.
     ///
     /// The bound on bytes is ignored, because records in chunks do not count toward it (A5).
     pub(crate) fn blockage(&self) -> Option<Blockage> {

@@ -29,7 +29,6 @@ use crate::{
 /// renewal between them, has to time out.
 const FAILURES_BEFORE_ERROR: u32 = 5;
 
-/// The decision on whether a record may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryDecision {
     /// The record may be delivered, with this id and this lease epoch.
@@ -49,7 +48,6 @@ pub(crate) enum DeliveryDecision {
     EndsProgram { record_id: RecordId, epoch: u64, attempts: u32 },
 }
 
-/// The time at which a record is delivered.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ClockReading {
     /// The clock was just read.
@@ -76,7 +74,6 @@ pub(crate) struct UnsettledSummary {
     pub(crate) has_gap: bool,
 }
 
-/// The result of settling a list of records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettleResult {
     /// The number of records that were newly settled.

@@ -17,9 +17,7 @@ const UNANSWERED_CARRY_OVER: Duration = Duration::from_mins(2);
 /// The counters of one shard, with its last read and its last stored checkpoint. They are kept across leases.
 #[derive(Debug, Default)]
 pub(crate) struct ShardCounts {
-    /// The number of records in all pages that were read.
     pub(crate) records: u64,
-    /// The number of bytes in all pages that were read.
     pub(crate) bytes: u64,
     /// The number of records and bytes in the last page.
     pub(super) last_page: (u64, u64),
@@ -27,7 +25,6 @@ pub(crate) struct ShardCounts {
     pub(crate) acked: u64,
     /// The number of records and `AckSet`s that the sink has accepted. A skipped record and a probe do not count.
     pub(super) successes: u64,
-    /// The number of deliveries that were nacked.
     pub(crate) given_back: u64,
     pub(crate) reads: u64,
     pub(crate) throttles: u64,
@@ -65,20 +62,17 @@ struct ReaderCallState {
 /// The calls that were sent since Kinesis last responded to a read or pushed an event.
 #[derive(Debug)]
 struct UnansweredCalls {
-    /// When the first call was sent.
     since: Instant,
     /// Whether any of the calls was a read.
     has_read: bool,
-    /// Whether the missing response was already logged.
     is_logged: bool,
-    /// When the reader gave up.
     gave_up_at: Option<Instant>,
     last_throttle: Option<ServiceFailure>,
 }
 
 impl ShardCounts {
-    /// Updates the shard's statistics for a nacked record. `given_back` counts nacks, and `spent` counts given-up
-    /// records. A nack for a failed dead-letter write is ignored, because the record was counted when it was given up.
+    /// `given_back` counts nacks, and `spent` counts given-up records. A nack for a failed dead-letter write is
+    /// ignored, because the record was counted when it was given up.
     pub(super) fn record_nack(&mut self, nack: Nack, disposition: Disposition) {
         match nack {
             Nack::DeadLetterFailed | Nack::DeadLetterRefused => return,
@@ -116,7 +110,6 @@ impl ShardCounts {
         self.reading.unanswered.get_or_insert(unanswered).has_read |= is_read;
     }
 
-    /// Counts a throttled call of the reader.
     pub(crate) fn record_throttle(&mut self, failure: ServiceFailure) {
         self.throttles += 1;
         if let Some(unanswered) = &mut self.reading.unanswered {
@@ -159,7 +152,6 @@ impl ShardCounts {
         Some(behind? + if age > slack { age } else { Duration::ZERO })
     }
 
-    /// Returns the time since the last response.
     pub(super) fn last_read_age(&self, now: Instant) -> Option<Duration> {
         self.reading.last_read.map(|(at, _)| now - at)
     }

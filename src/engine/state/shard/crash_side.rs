@@ -108,17 +108,14 @@ impl Shard {
         self.with_lock(|inner| inner.term.as_ref().filter(|term| !term.is_leaving())?.crashes.suspect().cloned())
     }
 
-    /// See [`CrashSearch::on_turn_step`].
     pub(crate) fn on_turn_step(&self, step: TurnStep) {
         self.update_crash_search(|search| search.on_turn_step(step, Instant::now()));
     }
 
-    /// See [`CrashSearch::on_survived`].
     pub(crate) fn on_suspect_survived(&self) {
         self.update_crash_search(CrashSearch::on_survived);
     }
 
-    /// See [`CrashSearch::give_up_search`].
     pub(crate) fn give_up_crash_search(&self) {
         self.update_crash_search(CrashSearch::give_up_search);
     }
@@ -128,7 +125,6 @@ impl Shard {
         self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.crashes.is_group_out()))
     }
 
-    /// Returns whether no write of the `crash/1` mark is pending.
     pub(crate) fn is_crash_mark_stored(&self) -> bool {
         self.with_lock(|inner| inner.term.as_ref().is_none_or(LeaseTerm::is_crash_mark_stored))
     }

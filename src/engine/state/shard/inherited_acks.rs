@@ -81,8 +81,6 @@ impl Shard {
         self.warn_of_discarded_acks(cause);
     }
 
-    /// Warns that the previous owner's remembered acks cannot be used because of `cause`, so that already settled
-    /// records are delivered again.
     pub(super) fn warn_of_discarded_acks(&self, cause: &'static str) {
         let message = "the remembered acks are discarded: the records after the checkpoint repeat";
         let severity = self.context.warnings.severity(WarningCause::for_message(message));
@@ -104,8 +102,7 @@ impl Shard {
     }
 
     /// Returns the number of records that the previous owner's `acks/1` mark lists as settled, and the number of
-    /// settled records that did not fit into it. The reader logs both when it opens the shard. Returns `None` without
-    /// `remember_acks` or without a lease.
+    /// settled records that did not fit into it. Returns `None` without `remember_acks` or without a lease.
     pub(crate) fn inherited_ack_counts(&self) -> Option<(u64, u64)> {
         self.with_lock(|inner| {
             inner.term.as_ref()?.acks.as_ref().map(|acks| (acks.inherited.settled, acks.inherited.truncated))

@@ -34,7 +34,6 @@ use crate::{
     util::{clock::DualInstant, mutex::lock},
 };
 
-/// The serial number of the next [`Shard`] that this process creates.
 static NEXT_SERIAL: AtomicUsize = AtomicUsize::new(0);
 
 /// The lease and the progress of one shard. [The module](crate::engine::state::shard) lists the files with its methods.
@@ -44,7 +43,6 @@ pub(crate) struct Shard {
     pub(crate) id: ShardId,
     /// A number that is unique among the `Shard`s of all subscriptions in this process.
     pub(crate) serial: usize,
-    /// The number of bytes that the shard's pages hold.
     pub(crate) bytes_held: Arc<AtomicUsize>,
     /// The bytes of the shard's delivered records that wait in an adapter, or wait after a nack.
     pub(crate) returned_bytes: ShardWaitingBytes,
@@ -174,7 +172,6 @@ pub(crate) struct ShardOpening {
 pub(crate) struct GenerationOver;
 
 impl Shard {
-    /// Creates the state of a `Shard` whose lease this instance does not hold yet.
     pub(crate) fn new(context: Arc<SubscriptionContext>, id: ShardId) -> Self {
         let inner = ShardInner {
             term: None,
@@ -220,7 +217,6 @@ impl Shard {
         }
     }
 
-    /// Runs `action` with the shard's state locked.
     #[inline]
     pub(super) fn with_lock<T>(&self, action: impl FnOnce(&mut ShardInner) -> T) -> T {
         action(&mut lock(&self.inner))
@@ -256,8 +252,6 @@ impl Shard {
         AssignmentStatus { assignment: self.with_lifecycle(lease_assignment), is_suspended }
     }
 
-    /// Adjusts the lease's assignment, which says what this instance may still do with the shard's records, for a
-    /// subscription that is closing or has reached its stop.
     pub(super) fn with_lifecycle(&self, lease_assignment: Assignment) -> Assignment {
         // Read `is_running` first. The stop is recorded before the subscription closes, so in this order a close at the
         // stop is never mistaken for an ordinary close.
@@ -265,7 +259,6 @@ impl Shard {
         lease_assignment.with_lifecycle(is_running, self.context.lifecycle.has_reached_stop())
     }
 
-    /// Wakes all tasks that wait for the shard to have capacity.
     pub(crate) fn wake(&self) {
         self.capacity_notify.notify_waiters();
     }
@@ -338,7 +331,6 @@ impl ShardInner {
         self.term.is_some() || self.other_owner.is_none() && !self.successors.has_ready_child
     }
 
-    /// Returns the lease term, if `generation` is the current generation.
     pub(super) fn current_term(&mut self, generation: u64) -> Option<&mut LeaseTerm> {
         if generation == self.tracker.generation() { self.term.as_mut() } else { None }
     }

@@ -108,8 +108,7 @@ pub(crate) struct LeaseTerm {
 }
 
 impl LeaseTerm {
-    /// Creates the term for a lease that was just taken. `sent_at` is when the take was sent, and `row` is the
-    /// resulting lease row.
+    /// `sent_at` is when the take was sent, and `row` is the resulting lease row.
     pub(crate) fn new(held: Held, sent_at: Instant, row: &Lease, settings: &Settings) -> Self {
         let marks = marks(row);
         Self {
@@ -169,7 +168,6 @@ impl LeaseTerm {
         self.progress.clone()
     }
 
-    /// Counts `records` newly read records as undelivered, and ends the quiet period.
     pub(crate) fn on_fetched(&mut self, records: usize) {
         self.undelivered += records;
         self.checkpointer.set_quiet(None);
@@ -260,7 +258,6 @@ impl LeaseTerm {
         self.progress.modify(|progress| progress.is_start_stored = self.checkpointer.is_start_stored());
     }
 
-    /// Returns the id that the next record to be read will get.
     pub(crate) fn next_record_id(&self, tracker: &Tracker) -> RecordId {
         RecordId::new(tracker.generation(), self.read_count(tracker))
     }
@@ -305,15 +302,13 @@ impl LeaseTerm {
         self.progress.modify(|progress| progress.is_start_stored = false);
     }
 
-    /// Records that the sink has stored `position`.
     pub(crate) fn on_sink_position(&mut self, position: PositionOrder, now: Instant) {
         self.checkpointer.on_sink_position(position);
         self.sink.on_committed(position, now);
     }
 
     /// Returns the position update to send to the sink, if an update is due, and marks it as in flight. No other update
-    /// is due until its result is reported. A position update advances an exactly-once sink's position over settled
-    /// records that wrote no rows, or stores the shard's end there.
+    /// is due until its result is reported.
     pub(crate) fn take_position_update(
         &mut self,
         tracker: &Tracker,
@@ -343,9 +338,6 @@ impl LeaseTerm {
         })
     }
 
-    /// Returns the shard's progress in the form that determines whether an exactly-once sink is due a position update:
-    /// the last record of the settled prefix, whether the shard has ended with all records settled, and whether the
-    /// lease is about to be released.
     fn settled_snapshot(&self, tracker: &Tracker, now: Instant, settings: &Settings) -> SettledPositionSnapshot {
         let last = tracker.watermark().filter(|_| settings.sink_takes_position_updates());
         SettledPositionSnapshot {
@@ -578,7 +570,6 @@ impl LeaseTerm {
         });
     }
 
-    /// Records that a store call has failed or has an unknown result, and schedules a retry with exponential backoff.
     pub(crate) fn on_store_failure(
         &mut self,
         store_op: &StoreOp,
@@ -600,7 +591,6 @@ impl LeaseTerm {
         self.reading != ReadingPhase::Running && self.undelivered == 0
     }
 
-    /// Returns the assignment of the term's current generation.
     #[inline]
     pub(super) fn assignment(&self) -> Assignment {
         if self.is_leaving() {
@@ -616,7 +606,6 @@ impl LeaseTerm {
         self.leave_at.is_some()
     }
 
-    /// Returns a copy of the lease term's epoch, expiry and reading state, for use outside the shard's lock.
     pub(super) fn view(&self) -> LeaseTermView {
         LeaseTermView {
             epoch: self.held.epoch,
@@ -646,7 +635,6 @@ impl LeaseTerm {
         is_commit.then(|| self.commit_rate.record_write(now)).flatten()
     }
 
-    /// Returns the number of records that were read in this generation.
     fn read_count(&self, tracker: &Tracker) -> u64 {
         tracker.delivered_count() + u64::try_from(self.undelivered).unwrap_or(u64::MAX)
     }

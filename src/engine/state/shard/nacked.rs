@@ -41,8 +41,6 @@ pub(crate) enum UnresolvedCause {
 }
 
 impl Shard {
-    /// Takes back a record that no delivery holds, chooses its disposition (such as a retry, a dead letter or an
-    /// error), and queues it accordingly. Returns the disposition that was applied.
     pub(crate) fn nack(&self, record: NackedRecord, nack: Nack) -> Disposition {
         let decided = decide(nack, record.attempts, &self.context.settings);
         self.apply_nack(record, nack, decided)
@@ -195,7 +193,6 @@ impl Shard {
         );
     }
 
-    /// Returns whether the record is open: of the current generation, not settled, and not in an `AckSet`.
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.tracker.is_open(record_id))
     }

@@ -15,7 +15,6 @@ use crate::{
     types::sink_position::SinkPosition,
 };
 
-/// Returns an error if `generation` is revoked, so that settling its records has no effect.
 #[inline]
 fn ensure_not_revoked(inner: &ShardInner, generation: u64) -> Result<(), GenerationOver> {
     if inner.assignment(generation) == Assignment::Revoked { Err(GenerationOver) } else { Ok(()) }
@@ -42,7 +41,6 @@ impl Shard {
         self.with_lock(|inner| inner.tracker.take_reached_sink(record_id))
     }
 
-    /// Counts a nacked part of a record.
     pub(crate) fn on_part_failed(&self) {
         self.failed_parts.fetch_add(1, Release);
     }
@@ -210,7 +208,6 @@ impl Shard {
         self.sink_position(epoch, record)
     }
 
-    /// Returns the sink position of a record of this shard, under the lease `epoch`.
     pub(crate) fn sink_position(&self, epoch: u64, (record_id, number): RecordPosition) -> SinkPosition {
         SinkPosition::for_delivery(self.id.clone(), epoch, record_id.ordinal(), number)
     }

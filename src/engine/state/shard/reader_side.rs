@@ -113,12 +113,10 @@ impl Shard {
         self.context.wakeups.request_pass();
     }
 
-    /// Records that a listing shows the shard as closed.
     pub(crate) fn set_closed(&self) {
         self.with_lock(|inner| inner.service.is_closed = true);
     }
 
-    /// Records whether Kinesis reports that the shard does not exist.
     pub(crate) fn set_not_found(&self, is_not_found: bool) {
         self.with_lock(|inner| inner.service.is_not_found = is_not_found);
     }
@@ -220,7 +218,6 @@ impl Shard {
         });
     }
 
-    /// Returns whether the remainder of a page is parked.
     pub(crate) fn has_parked_page(&self) -> bool {
         self.with_lock(|inner| inner.parked_page.is_some())
     }
@@ -233,13 +230,10 @@ impl Shard {
         self.with_lock(|inner| inner.parked_page.take())
     }
 
-    /// Runs `update` on the shard's counters, under the lock.
     pub(crate) fn update_counts(&self, update: impl FnOnce(&mut ShardCounts)) {
         self.with_lock(|inner| update(&mut inner.counts));
     }
 
-    /// Logs a lease store failure for this shard, records it for the statistics, and yields it as an error from the
-    /// subscription.
     pub(crate) fn report_store_failure(&self, action: &'static str, source: StoreError) {
         self.context.log_store_failure(Some(&self.id), action, &source);
         let (stream, shard) = (Arc::clone(&self.context.stream), Some(self.id.clone()));
@@ -248,14 +242,12 @@ impl Shard {
         self.report(error);
     }
 
-    /// Yields an error about this shard from the subscription, and records it as the shard's last error.
     pub(crate) fn report(&self, error: KinesisError) {
         self.update_counts(|counts| counts.last_error = Some((error.clone(), Instant::now())));
         self.context.report(Some(self.id.clone()), error);
     }
 }
 
-/// Returns the mean record size of a page, or `None` if the page is empty.
 fn mean_bytes((records, bytes): (u64, u64)) -> Option<usize> {
     usize::try_from(bytes.checked_div(records)?).ok()
 }

@@ -11,7 +11,6 @@ use crate::{
     util::mutex::lock,
 };
 
-/// All shards that a subscription tracks, keyed by id.
 #[derive(Debug, Default)]
 pub(crate) struct Shards {
     known: Mutex<BTreeMap<ShardId, Arc<Shard>>>,

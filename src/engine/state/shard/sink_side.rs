@@ -27,7 +27,6 @@ use crate::{
 };
 
 impl Shard {
-    /// Returns the key under which the sink stores this shard's position.
     pub(crate) fn sink_key(&self) -> SinkKey {
         let (consumer, stream) = (Arc::clone(&self.context.consumer), Arc::clone(&self.context.stream));
         SinkKey { consumer, stream, arn: self.context.arn.get().cloned(), shard: self.id.clone() }
@@ -109,7 +108,6 @@ impl Shard {
         }
     }
 
-    /// Takes the `in_doubt_until` time that was passed to [`confirm_start`](Self::confirm_start).
     pub(crate) fn take_in_doubt_until(&self) -> Option<i64> {
         self.with_lock(|inner| inner.sink_resume.in_doubt_until.take())
     }
@@ -137,7 +135,6 @@ impl Shard {
         self.context.wakeups.request_pass();
     }
 
-    /// Takes the ancestors that were passed to [`release_for_ancestors`](Self::release_for_ancestors).
     pub(crate) fn take_unfinished_ancestors(&self) -> Vec<(ShardId, u64)> {
         self.with_lock(|inner| mem::take(&mut inner.sink_resume.unfinished_ancestors))
     }
@@ -152,8 +149,7 @@ impl Shard {
     }
 
     /// Returns the current generation and the position update to send to the sink, if an update is due. Marks the
-    /// update as in flight. A position update advances an exactly-once sink's position over settled records that wrote
-    /// no rows, or stores the shard's end there.
+    /// update as in flight.
     pub(crate) fn next_position_update(&self, now: Instant) -> Option<(u64, PositionUpdate)> {
         let settings = &self.context.settings;
         settings.resume_from.as_ref()?;
@@ -238,7 +234,6 @@ impl Shard {
         }
     }
 
-    /// Clears the lasting sink failure, because a write has succeeded.
     pub(crate) fn clear_lasting_sink_failure(&self) {
         self.with_lock(|inner| inner.set_retries.lasting_failure = None);
     }
@@ -254,7 +249,6 @@ impl Shard {
         })
     }
 
-    /// Yields a `Lasting` error for the failure `source`, which has continued for `elapsed`.
     pub(super) fn report_lasting(&self, elapsed: Duration, source: KinesisError) {
         self.report(KinesisError::Lasting {
             stream: Arc::clone(&self.context.stream),
@@ -263,7 +257,6 @@ impl Shard {
         });
     }
 
-    /// Builds the error for records that have failed in the sink `failures` consecutive times.
     pub(crate) fn sink_error(&self, failures: u32, reason: &NackReason) -> KinesisError {
         let (stream, shard) = (Arc::clone(&self.context.stream), self.id.clone());
         KinesisError::Sink { stream, shard, failures, reason: reason.redacted().into() }

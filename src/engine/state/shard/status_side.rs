@@ -21,7 +21,6 @@ use crate::{
 };
 
 impl Shard {
-    /// Returns a snapshot of the shard for [`SubscriptionStats`](crate::stats::SubscriptionStats).
     pub(crate) fn stats(&self) -> ShardStats {
         let now = Instant::now();
         let (slack, service_time) = (self.context.response_slack(), self.context.service_clock.lower_bound(now));
@@ -69,7 +68,6 @@ impl Shard {
         ShardStats { assessment: stats.assessment.map(|assessment| self.with_dead_letter_failure(assessment)), ..stats }
     }
 
-    /// Returns the ongoing failure of the writes to the shard's lease row, if there is any.
     pub(crate) fn write_failure(&self) -> Option<OngoingFailure> {
         self.with_lock(|inner| inner.write_failure.as_ref().map(|failure| failure.ongoing(Instant::now())))
     }
@@ -177,7 +175,7 @@ impl Shard {
         log_failure!(severity, shard = %self.id, open, "{message}");
     }
 
-    /// Logs that the drain timed out before a dead letter was written. `open` is the number of deliveries in flight.
+    /// `open` is the number of deliveries in flight.
     fn warn_of_unwritten_dead_letter(&self, open: usize) {
         let message = "the drain ran out before a dead letter was written: the next holder repeats its record. Restore \
                     the destination of the dead letters";
@@ -238,7 +236,6 @@ impl ShardInner {
         }
     }
 
-    /// Returns the last known owner of the shard, and its epoch.
     fn owner_and_epoch(&self) -> Option<(&Arc<str>, u64)> {
         match &self.term {
             Some(term) => Some((&term.held.owner, term.held.epoch)),

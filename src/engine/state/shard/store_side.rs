@@ -34,7 +34,6 @@ pub(crate) struct InFlightOp {
     pub(crate) is_bounded: bool,
 }
 
-/// The renewer's next action for a shard.
 #[derive(Clone, Debug)]
 pub(crate) enum NextOp {
     /// No call is due, or the lease is not held.
@@ -55,7 +54,6 @@ pub(crate) enum OpenCause {
     Reposition,
 }
 
-/// A generation that has just started.
 #[derive(Debug)]
 pub(crate) struct OpenedGeneration {
     /// `None` if the shard is not read. The lease is then released once the row is written.
@@ -205,7 +203,6 @@ impl Shard {
         });
     }
 
-    /// Records whether the shard is read to its end and a child is ready or done.
     pub(crate) fn set_has_ready_child(&self, has_ready_child: bool) {
         self.with_lock(|inner| inner.successors.has_ready_child = has_ready_child);
     }
@@ -330,7 +327,6 @@ impl Shard {
         })
     }
 
-    /// Records a failed write to the lease row for the statistics.
     pub(super) fn record_write_failure(&self, error: &KinesisError) {
         let Some((_, recovery)) = error.interrupted_work() else { return };
         self.with_lock(|inner| {
@@ -349,12 +345,10 @@ impl Shard {
         });
     }
 
-    /// Returns whether the shard is still held under the lease `held`.
     pub(crate) fn is_held_under(&self, held: &Held) -> bool {
         self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.held == *held))
     }
 
-    /// Returns whether any delivered record is unsettled.
     pub(crate) fn has_unsettled(&self) -> bool {
         self.with_lock(|inner| inner.tracker.unsettled_count() > 0)
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use crate::engine::state::progress::{settlement::SettlementNotifier, tracker::RecordId};
 
-/// The records of a shard that were yielded in an error, and stay unsettled.
 #[derive(Debug, Default)]
 pub(super) struct UnresolvedRecords {
     /// The records with their notifiers. A keyed step holds back the later records of a key for as long as the notifier
@@ -24,7 +23,6 @@ impl UnresolvedRecords {
         self.records.contains_key(&record_id)
     }
 
-    /// Returns the oldest record.
     pub(super) fn first(&self) -> Option<RecordId> {
         self.records.keys().next().copied()
     }

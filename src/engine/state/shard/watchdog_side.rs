@@ -105,7 +105,6 @@ impl Shard {
         }
     }
 
-    /// Returns whether the sink is currently refusing any record of the subscription because it is overloaded.
     fn is_sink_overloaded(&self, now: Instant) -> bool {
         lock(&self.context.watchdog.overloads).has_any(now)
     }
@@ -314,8 +313,7 @@ impl Shard {
         inner.oldest_unresolved(now).map(|record| assess(record, &stall_context)).or(worst)
     }
 
-    /// Returns the record of this shard that an overloaded sink has refused for the longest time. The result is a
-    /// candidate for the stall assessment.
+    /// Returns the record of this shard that an overloaded sink has refused for the longest time.
     fn longest_refused(&self, inner: &ShardInner, now: Instant) -> Option<WatchedRecord> {
         let overloads = lock(&self.context.watchdog.overloads);
         let refused = overloads.refused_in_shard(self.serial, now).min_by_key(|record| record.since)?;
@@ -377,7 +375,6 @@ impl Shard {
 }
 
 impl ShardInner {
-    /// Returns the current run of rejections, if this instance holds the shard.
     pub(super) fn rejection_run(&self, now: Instant) -> Option<&RejectionRun> {
         self.watch.rejection_run(&self.tracker, now).filter(|_| self.term.is_some())
     }

@@ -26,7 +26,6 @@ pub(crate) struct CallCounts {
 }
 
 impl CallCounts {
-    /// Records that a step has started running calls for the shard.
     pub(crate) fn on_step_started(&self, has_default_timeout: bool) {
         self.steps(has_default_timeout).fetch_add(1, Relaxed);
     }
@@ -67,9 +66,6 @@ pub(super) struct CallHangDetector {
 }
 
 impl CallHangDetector {
-    /// Records the current `progress` counter at a watchdog check, to detect hung calls of the user's function. The
-    /// counter changes when a call ends, and is `None` while no call is running. A change ends the current idle period,
-    /// and updates the longest idle period seen.
     pub(super) fn sample(&mut self, progress: Option<usize>, now: Instant) {
         if self.current.map(|(before, _)| before) != progress {
             self.max_idle = self.max_idle.max(self.idle_for(now));

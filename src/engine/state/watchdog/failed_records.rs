@@ -25,11 +25,9 @@ use crate::{
 /// records fail, and the first is as informative as the rest.
 const MAX_TRACKED_RECORDS: usize = 256;
 
-/// Describes a failed attempt to the watchdog.
 #[derive(Debug)]
 pub(crate) struct AttemptFailure<'a> {
     pub(crate) reason: &'a NackReason,
-    /// The delay before the next attempt.
     pub(crate) retry_delay: Duration,
     /// Whether the user chose the delay with `nack_after`, which may only postpone the record rather than report a
     /// failure.
@@ -40,7 +38,6 @@ pub(crate) struct AttemptFailure<'a> {
     pub(crate) is_in_batch: bool,
 }
 
-/// Describes a batch of several records that failed as a whole.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FailedBatch<'a> {
     pub(crate) shards: usize,
@@ -76,8 +73,7 @@ struct AttemptHistory {
 }
 
 impl AttemptHistory {
-    /// Creates an empty history of failed attempts, which the watchdog uses to time a stall. `since` and the lease
-    /// `epoch` refer to the first failure, which the caller then records.
+    /// `since` and the lease `epoch` refer to the first failure, which the caller then records.
     fn new(since: Instant, epoch: u64) -> Self {
         Self {
             since,
@@ -117,7 +113,6 @@ impl AttemptHistory {
         }
     }
 
-    /// Returns whether every attempt has ended in `nack_after`.
     fn is_postponed(&self) -> bool {
         self.attempts > 0 && self.deferrals == self.attempts
     }
@@ -284,7 +279,6 @@ impl FailedRecords {
         }
     }
 
-    /// Clears the failure from an earlier lease, because the shard has advanced or was repositioned.
     pub(crate) fn clear_carried_over(&mut self) {
         self.carried_over = None;
     }
@@ -397,7 +391,6 @@ impl FailedRecords {
         Some(WatchedRecord { sequence_number, holder, age: zero, idle_for, awaited_for: zero, failure })
     }
 
-    /// Returns the last failure of the shard's `AckSet`s, if that failure is still ongoing.
     pub(crate) fn last_ack_set_failure(&self, now: Instant) -> Option<LastFailure> {
         self.carried_over.as_ref().filter(|carried| carried.is_ack_set_failure).map(|carried| carried.last_failure(now))
     }

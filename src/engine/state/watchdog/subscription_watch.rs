@@ -9,7 +9,6 @@ use std::{
 use super::{chunk_calls::RunningChunkCalls, overloads::OverloadTracker, retry_recoveries::RetryRecoveries};
 use crate::{error::KinesisError, util::mutex::lock};
 
-/// Watchdog state that applies to all shards of a subscription.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionWatchdogState {
     intended_waits: Mutex<IntendedWaits>,

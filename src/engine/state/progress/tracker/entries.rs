@@ -141,7 +141,6 @@ impl Entries {
         !mem::replace(is_given_up, true)
     }
 
-    /// Returns the `stage` and `reset_from` of an open record.
     pub(super) fn stages_mut(&mut self, index: usize) -> Option<(&mut ResequenceStage, &mut Option<ResequenceStage>)> {
         let RecordState::Open { stage, reset_from, .. } = &mut self.queue[index].state else { return None };
         Some((stage, reset_from))
@@ -176,7 +175,6 @@ impl Entries {
         (index < self.queue.len()).then_some(index)
     }
 
-    /// Returns the offset of the oldest open record, and the time of its first delivery.
     pub(super) fn first_open(&self) -> Option<(u64, Instant)> {
         self.queue.iter().take_while(|_| self.open_count > 0).find_map(|entry| match entry.state {
             RecordState::Open { delivered_at, .. } => Some((entry.last_offset, delivered_at)),
@@ -184,7 +182,6 @@ impl Entries {
         })
     }
 
-    /// Iterates over the offsets of the open records that get no more attempts.
     pub(super) fn given_up(&self) -> impl Iterator<Item = u64> {
         let is_given_up = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { is_given_up: true, .. });
         self.queue.iter().filter(is_given_up).map(|entry| entry.last_offset)
@@ -206,7 +203,6 @@ impl Entries {
         self.queue.iter().take_while(|_| self.nacked_count > 0).find(is_nacked)
     }
 
-    /// Returns whether any open record has this sequence number.
     pub(crate) fn has_open(&self, number: &SequenceNumber) -> bool {
         let is_open = |entry: &&TrackedRecord| matches!(entry.state, RecordState::Open { .. });
         self.queue.iter().filter(is_open).any(|entry| entry.number.sequence_number() == number)
@@ -220,7 +216,7 @@ impl Entries {
     }
 
     /// Returns the sequence number of the oldest nacked record if `is_nacked` is true. Otherwise returns the sequence
-    /// number of the oldest record that is in flight or in an `AckSet`. The close report lists these records.
+    /// number of the oldest record that is in flight or in an `AckSet`.
     pub(crate) fn oldest_by_nack_state(&self, is_nacked: bool) -> Option<&SequenceNumber> {
         self.queue.iter().find_map(|entry| match entry.state {
             RecordState::Open { nacked, .. } if nacked == is_nacked => Some(entry.number.sequence_number()),
@@ -236,7 +232,6 @@ impl Entries {
         WatermarkCap(previous.or_else(|| watermark.cloned()))
     }
 
-    /// Returns the name of each count, and whether it matches the entries.
     pub(super) fn check_counts(&self) -> [(&'static str, bool); 3] {
         let count =
             |predicate: fn(&RecordState) -> bool| self.queue.iter().filter(|entry| predicate(&entry.state)).count();

@@ -46,7 +46,6 @@ impl RecordId {
         Self { generation, offset }
     }
 
-    /// Returns whether both ids are from the same generation.
     pub(crate) fn shares_generation(self, other: Self) -> bool {
         self.generation == other.generation
     }

@@ -56,12 +56,10 @@ pub(super) struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Creates a checkpointer for a lease row whose current checkpoint is `row`.
     pub(super) fn new(row: Option<Checkpoint>) -> Self {
         Self { row, ..Self::default() }
     }
 
-    /// Resets the state for a generation that starts at `checkpoint`.
     pub(super) fn open_at(&mut self, checkpoint: Checkpoint) {
         *self = Self::new(self.row.take());
         self.set_start(checkpoint, 0);
@@ -143,14 +141,12 @@ impl Checkpointer {
         }
     }
 
-    /// Requests an immediate checkpoint that covers every record below `end_offset`.
     pub(super) fn request_checkpoint(&mut self, end_offset: u64) -> bool {
         let is_new = end_offset > self.requested_offset;
         self.requested_offset = self.requested_offset.max(end_offset);
         is_new
     }
 
-    /// Returns the offset below which the stored checkpoint covers every record.
     pub(super) fn stored_offset(&self) -> u64 {
         self.stored_offset
     }
@@ -160,7 +156,6 @@ impl Checkpointer {
         self.mark_state == MarkSyncState::Clean && self.start.as_ref().is_none_or(|start| start.is_stored)
     }
 
-    /// Returns whether the watermark is ahead of the stored checkpoint.
     pub(super) fn has_unsaved(&self, watermark: Option<&Watermark>) -> bool {
         watermark.is_some_and(|watermark| watermark.end_offset > self.stored_offset)
     }
@@ -258,7 +253,6 @@ impl Checkpointer {
         Some((self.row.as_ref()?, until))
     }
 
-    /// Returns whether there is a quiet period for which no mark was sent under this lease.
     pub(super) fn has_pending_quiet(&self) -> bool {
         self.quiet.is_some_and(|quiet| !quiet.was_sent)
     }

@@ -195,7 +195,6 @@ impl CrashSearch {
         matches!(&self.phase, CrashPhase::Searching(search) if matches!(search.group, Group::Out { .. }))
     }
 
-    /// Returns the mark to store, if any.
     pub(crate) fn mark(&self) -> Option<&CrashMark> {
         Some(&self.mark).filter(|mark| **mark != CrashMark::default())
     }

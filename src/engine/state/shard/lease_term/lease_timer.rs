@@ -15,13 +15,11 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The backoff state after failed store calls.
 #[derive(Clone, Copy, Debug)]
 struct StoreRetry {
     at: Instant,
     /// The number of consecutive failures.
     failures: u32,
-    /// Whether the last failed call was a checkpoint write.
     is_save: bool,
 }
 
@@ -112,7 +110,6 @@ impl LeaseTimer {
         now < self.deadline
     }
 
-    /// Returns whether the last call was a checkpoint write that failed.
     pub(crate) fn is_retrying_save(&self) -> bool {
         self.retry.is_some_and(|retry| retry.is_save)
     }

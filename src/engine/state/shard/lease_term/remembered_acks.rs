@@ -9,10 +9,8 @@ use crate::{
     lease::QuietMark,
 };
 
-/// How a shard continues after its inherited acks are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterDiscard {
-    /// Delivery continues with the next record.
     Continue,
     /// Delivery stops, and the shard is read again from its checkpoint.
     Rewind,
@@ -50,7 +48,6 @@ impl RememberedAcks {
         Self { ends_at_ack, ..Self::default() }
     }
 
-    /// Forgets all acks.
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.ends_at_ack);
     }
@@ -95,9 +92,8 @@ impl RememberedAcks {
         runs
     }
 
-    /// Encodes the `acks/1` mark for a write whose checkpoint is at the watermark, and records it as sent. The mark
-    /// lists the settled records after the checkpoint, so that the next owner can skip them. Returns `None` if there
-    /// are no acks to list.
+    /// Encodes the `acks/1` mark for a write whose checkpoint is at the watermark, and records it as sent. Returns
+    /// `None` if there are no acks to list.
     ///
     /// `is_final_write` means that the lease is released after this write, which allows a larger mark. Other marks
     /// take `reserved_bytes` of its size.
@@ -117,12 +113,10 @@ impl RememberedAcks {
         mark
     }
 
-    /// Records that the row holds the mark that was sent last.
     pub(super) fn on_saved(&mut self) {
         self.stored = self.sent;
     }
 
-    /// Returns the number of settled records that did not fit into the stored mark.
     pub(crate) fn truncated_count(&self) -> u64 {
         self.stored.truncated
     }
