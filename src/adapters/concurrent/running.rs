@@ -21,11 +21,16 @@ use tokio::{
     time::{Duration, Instant},
 };
 
-use crate::util::mutex::lock;
+use crate::util::{mutex::lock, yielding::wake_after_others};
 
 /// How long the set may keep its task after a future has yielded. This is short, because tokio can poll a task that
 /// wakes itself 61 times before it runs a timer (B12, L9).
 const MAX_YIELD_DELAY: Duration = Duration::from_millis(1);
+
+/// How long the set may keep its task for futures that compute and then wait. This is long, because a busy neighbour
+/// gets a turn at each yield, while the timeouts of the futures run. It is short enough for leases to be renewed on a
+/// runtime with one thread.
+const MAX_TURN: Duration = Duration::from_millis(250);
 
 /// A set of futures, each with a `Tag` that is returned with its output.
 ///
@@ -130,7 +135,7 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         if self.is_empty() {
             return Poll::Pending;
         }
-        let mut yield_at = None;
+        let (mut yield_at, mut turn_end) = (None, None);
         // The second pass lets a future that has woken itself finish without a trip through the runtime.
         for _ in 0..2 {
             ready!(self.poll_due(cx));
@@ -138,11 +143,14 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
                 if let Poll::Ready(finished) = self.poll_cell(index) {
                     return Poll::Ready(finished);
                 }
-                // If the set yielded after a future that only waits, a busy neighbour could make the rest time out.
+                let now = Instant::now();
+                if now > *turn_end.get_or_insert_with(|| now + MAX_TURN) {
+                    wake_after_others(cx);
+                    return Poll::Pending;
+                }
                 if !self.cells[index].signal.is_queued.load(Ordering::Relaxed) {
                     continue;
                 }
-                let now = Instant::now();
                 // Outside of a task, a future wakes itself when tokio's budget is spent. All others would do the same.
                 if !has_budget_remaining() || now > *yield_at.get_or_insert_with(|| now + MAX_YIELD_DELAY) {
                     cx.waker().wake_by_ref();
@@ -331,12 +339,16 @@ mod tests {
         }
     }
 
+    // B12, E3
     #[tokio::test(start_paused = true)]
-    async fn futures_that_compute_and_then_wait_are_all_polled_in_one_turn_of_their_task() {
-        let mut set = Set::new();
-        (0..100).for_each(|number| set.push(slow(pending().boxed_local()), number));
-        set.push(async {}.boxed_local(), 100);
-        assert_eq!(poll(&mut set), Poll::Ready(100));
+    async fn futures_that_compute_and_then_wait_get_turns_of_a_quarter_of_a_second() {
+        for (computing, turns) in [(20, 1), (100, 4)] {
+            let mut set = Set::new();
+            (0..computing).for_each(|number| set.push(slow(pending().boxed_local()), number));
+            set.push(async {}.boxed_local(), computing);
+            assert!((1..turns).all(|_| poll(&mut set).is_pending()));
+            assert_eq!(poll(&mut set), Poll::Ready(computing));
+        }
     }
 
     // B12
