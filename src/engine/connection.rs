@@ -70,6 +70,8 @@ struct OpenConnection {
     next_broker: BrokerId,
     /// Keyed by consumer and stream. A finished subscription stays until a new subscription replaces it.
     subscriptions: BTreeMap<(Arc<str>, Arc<str>), RegisteredSubscription>,
+    /// For each broker, the first error of a job whose subscription was replaced by one that does not make up for it.
+    failed_jobs: BTreeMap<BrokerId, KinesisError>,
 }
 
 /// Identifies a connected broker among the clones that share a connection.
@@ -134,6 +136,7 @@ impl Connection {
                 leaving: BTreeSet::new(),
                 next_broker: BrokerId::default(),
                 subscriptions: BTreeMap::new(),
+                failed_jobs: BTreeMap::new(),
             });
         }
     }
@@ -201,7 +204,12 @@ impl Connection {
                 if let Some(sibling) = others.find(|other| other.is_sibling_of(context)) {
                     context.siblings.get_or_init(|| Arc::clone(sibling.siblings()));
                 }
-                open.subscriptions.insert(key, RegisteredSubscription { broker, context: Arc::clone(context) });
+                let new = RegisteredSubscription { broker, context: Arc::clone(context) };
+                if let Some(old) = open.subscriptions.insert(key, new)
+                    && let Err(error) = old.context.outcome_when_replaced(&context.settings)
+                {
+                    open.failed_jobs.entry(old.broker).or_insert(error);
+                }
                 Ok(None)
             }
         }
@@ -212,22 +220,25 @@ impl Connection {
     /// closed earlier. This implements `ConnectedKinesisBroker::shutdown`.
     pub(crate) async fn leave(&self, broker: BrokerId) -> Result<Vec<CloseReport>, KinesisError> {
         let started_at = Instant::now();
-        let own = self.mark_leaving(broker);
+        let (own, failed_job) = self.mark_leaving(broker);
         let remove_guard = RemoveBrokerOnDrop(self, broker);
         let reports = join_all(own.iter().map(|context| context.close())).await;
         drop(remove_guard);
         self.sinks.flush_all(self.is_closed(), sinks::wait_for_deadline(&own, started_at)).await?;
+        failed_job.map_or(Ok(()), Err)?;
         own.iter().try_for_each(|context| context.outcome_at_shutdown())?;
         Ok(reports)
     }
 
-    /// Marks `broker` as leaving, so that it can register no more subscriptions, and returns its subscriptions.
-    fn mark_leaving(&self, broker: BrokerId) -> Vec<Arc<SubscriptionContext>> {
+    /// Marks `broker` as leaving, so that it can register no more subscriptions, and returns its subscriptions and the
+    /// error of a replaced job.
+    fn mark_leaving(&self, broker: BrokerId) -> (Vec<Arc<SubscriptionContext>>, Option<KinesisError>) {
         let mut state = lock(&self.state);
-        let ConnectionState::Open(open) = &mut *state else { return Vec::new() };
+        let ConnectionState::Open(open) = &mut *state else { return (Vec::new(), None) };
         open.leaving.insert(broker);
         let is_own = |registered: &&RegisteredSubscription| registered.broker == broker;
-        open.subscriptions.values().filter(is_own).map(|own| Arc::clone(&own.context)).collect()
+        let own = open.subscriptions.values().filter(is_own).map(|own| Arc::clone(&own.context)).collect();
+        (own, open.failed_jobs.remove(&broker))
     }
 
     fn remove_broker(&self, broker: BrokerId) {

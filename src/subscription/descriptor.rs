@@ -155,8 +155,9 @@ impl KinesisStream {
     /// for the writes. With [`horizon`](KinesisPosition::horizon) or [`timestamp`](KinesisPosition::timestamp), shards
     /// that were read to their end are read again, parents before children. With
     /// [`sequence`](KinesisPosition::sequence), the descendants of that shard are read from their oldest record, and
-    /// other shards continue. Shards held by other live instances are not repositioned. A timestamp that is a minute or
-    /// more ahead of the service's clock is rejected.
+    /// other shards continue. Shards held by other live instances are not repositioned, and a [job](Self::stop_at_tip)
+    /// then fails with [`KinesisError::Invalid`]. A timestamp that is a minute or more ahead of the service's clock is
+    /// rejected.
     ///
     /// ```
     /// # use kinesis_stream::{KinesisPosition, KinesisStream};
@@ -417,7 +418,8 @@ impl KinesisStream {
     ///   [`buffer_by_key`](crate::DeliveryStreamExt::buffer_by_key) is running;
     /// - all [dead letters](Self::dead_letter) are written;
     /// - all deliveries are settled, or no delivery was settled for 4 s, as in a pipeline that holds its deliveries
-    ///   until the stream ends.
+    ///   until the stream ends. If the pipeline ends in a step of the library, such as `process_chunks`, that time is
+    ///   the `patience`.
     ///
     /// The subscription then [closes](crate::Closer::close), and deliveries in flight can be settled during the
     /// [`drain_timeout`](Self::drain_timeout). A consumer that is slower than its producer never reaches the tip: use
@@ -1028,7 +1030,8 @@ impl KinesisStream {
     /// while the shard is at one of its limits or at its end, with a minimum of 10 s. The subscription then ends with
     /// [`KinesisError::Invalid`]. With the same minimum, it limits how long a bounded read waits for a success that
     /// shows whether its failing records [are at fault](Self::max_attempts). A bounded read also waits this long for
-    /// another instance that holds shards, but makes no progress.
+    /// another instance that holds shards, but makes no progress, and for its [last records](Self::stop_at_tip) on
+    /// their way to a step of the library.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.settings.patience = patience;
         self

@@ -8,7 +8,10 @@
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
+    config::{
+        settings::Settings,
+        timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
+    },
     engine::state::shard::UnsettledSummary,
 };
 
@@ -25,6 +28,24 @@ pub(super) enum ReadEndAction {
     End,
 }
 
+/// What a pipeline gets beyond the usual timeout.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Allowance {
+    at_least: Duration,
+    extra: Duration,
+}
+
+impl Allowance {
+    pub(super) fn new(settings: &Settings, ends_in_step: bool) -> Self {
+        Self {
+            // No `collect` can follow a step that ends the pipeline, so an unsettled record is most likely in a call.
+            at_least: if ends_in_step { settings.patience } else { Duration::ZERO },
+            // A call can acknowledge by dropping only before the end, so it gets the time of the drain now.
+            extra: if settings.acks_on_drop() { settings.drain_timeout } else { Duration::ZERO },
+        }
+    }
+}
+
 impl FinalSettleWait {
     /// Returns since when each call has passed the same `unsettled`.
     pub(super) fn unchanged_since(&mut self, unsettled: UnsettledSummary, now: Instant) -> Instant {
@@ -37,10 +58,16 @@ impl FinalSettleWait {
     /// chunks.
     ///
     /// The read ends once all records are settled, or once `unsettled` has not changed for a timeout. The timeout is
-    /// longer while a resequencer or a fold waits for a record, and `extra` is added to it.
-    pub(super) fn next_action(&mut self, unsettled: UnsettledSummary, extra: Duration, now: Instant) -> ReadEndAction {
+    /// longer while a resequencer or a fold waits for a record.
+    pub(super) fn next_action(
+        &mut self,
+        unsettled: UnsettledSummary,
+        allowance: Allowance,
+        now: Instant,
+    ) -> ReadEndAction {
         let since = self.unchanged_since(unsettled, now);
-        let end = since + extra + if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
+        let timeout = if unsettled.has_gap { READ_END_GAP_TIMEOUT } else { READ_END_TIMEOUT };
+        let end = since + timeout.max(allowance.at_least) + allowance.extra;
         if unsettled.records == 0 || now >= end {
             ReadEndAction::End
         } else if now >= since + READ_END_FLUSH_DELAY {
@@ -72,7 +99,7 @@ mod tests {
             (0, 2, false, 72_000, ReadEndAction::End),
         ] {
             assert_eq!(
-                verdicts.next_action(UnsettledSummary { records, arrivals, has_gap }, Duration::ZERO, at(now)),
+                verdicts.next_action(UnsettledSummary { records, arrivals, has_gap }, Allowance::default(), at(now)),
                 expected,
                 "at {now}"
             );

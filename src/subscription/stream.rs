@@ -41,7 +41,7 @@ use crate::{
     subscription::{
         close::Closer,
         coop_yield::CoopYield,
-        final_settle_wait::{FinalSettleWait, ReadEndAction},
+        final_settle_wait::{Allowance, FinalSettleWait, ReadEndAction},
         merge::{Item, Merge},
         pause::Pauser,
         prober::Prober,
@@ -409,11 +409,9 @@ impl Subscription {
             self.context.wakeups.request_pass();
             return Poll::Ready(());
         }
-        // A call can acknowledge by dropping only before the end, so it gets the time of the drain now.
-        let settings = &self.context.settings;
-        let extra_wait = if settings.acks_on_drop() { settings.drain_timeout } else { Duration::ZERO };
+        let allowance = Allowance::new(&self.context.settings, self.context.job.has_reporting_step());
         let unsettled = progress.is_some().then(|| self.unsettled());
-        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, extra_wait, now));
+        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, allowance, now));
         let recheck_at = match end_action {
             Some(ReadEndAction::End) if progress.is_some_and(|progress| progress.awaits_peers()) => None,
             Some(ReadEndAction::End) if self.next_drops_at().is_some() => None,

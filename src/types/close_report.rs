@@ -109,8 +109,8 @@ impl CloseReport {
             Some(Shortfall::Deadline(None)) => "its deadline has passed. Run it again, or raise `deadline`".into(),
             Some(Shortfall::Stopped) => "it was stopped. Run it again".into(),
             Some(Shortfall::Unsettled) => {
-                "records were not settled in time, or failed after the stream had ended. Run \
-                                           it again, and settle each record as you go"
+                "records were not settled in time, or failed after the stream had ended. Run it again. If that keeps \
+                 happening, settle each record as you go, and make slow calls in `handle` or `map_retrying`"
                     .into()
             }
             Some(Shortfall::LateDrops) => {

@@ -15,6 +15,7 @@ mod missing_shards;
 mod pacing;
 mod postgres;
 mod publishing;
+mod ranges;
 mod recreations;
 mod resharding;
 mod retention;

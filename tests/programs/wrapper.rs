@@ -1,5 +1,7 @@
 //! A user's lease store that forwards to a `MemoryLeaseStore`.
 
+use std::ops::Range;
+
 use kinesis_stream::{
     Held, Lease, LeaseKey, LeaseStore, Leases, MemoryLeaseStore, Renewal, Seen, StoreError, Take, Write,
     lease::StoreFuture,
@@ -12,21 +14,29 @@ pub(crate) struct Wrapper {
     /// The last digits of the shards whose takes fail until `throttled_until`.
     throttled_shards: &'static [char],
     throttled_until: Instant,
+    unreadable_during: Option<Range<Instant>>,
 }
 
 impl Wrapper {
     pub(crate) fn new(store: MemoryLeaseStore) -> Self {
-        Self { store, throttled_shards: &[], throttled_until: Instant::now() }
+        Self { store, throttled_shards: &[], throttled_until: Instant::now(), unreadable_during: None }
     }
 
     /// Fails the takes of the shards with these `last_digits` for `duration`.
     pub(crate) fn throttle_takes(self, last_digits: &'static [char], duration: Duration) -> Self {
         Self { throttled_shards: last_digits, throttled_until: Instant::now() + duration, ..self }
     }
+
+    pub(crate) fn fail_reads(self, during: Range<Instant>) -> Self {
+        Self { unreadable_during: Some(during), ..self }
+    }
 }
 
 impl LeaseStore for Wrapper {
     fn read_leases<'a>(&'a self, consumer: &'a str, stream: &'a str) -> StoreFuture<'a, Leases> {
+        if self.unreadable_during.as_ref().is_some_and(|during| during.contains(&Instant::now())) {
+            return Box::pin(async { Err(StoreError::new("down")) });
+        }
         self.store.read_leases(consumer, stream)
     }
 

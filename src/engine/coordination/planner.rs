@@ -575,7 +575,7 @@ impl Planner {
         let is_waiting = self.has_requested
             || self.listings.is_in_flight()
             || self.awaits_child_shards(local, now)
-            || self.resets.is_writing_seek();
+            || self.resets.has_unwritten();
         let (Some(readiness), Some(peer_wait)) = (self.readiness(local), &mut self.peer_wait) else {
             return self.actions.push_back(PlannerAction::SetAllRead(false));
         };
@@ -585,6 +585,7 @@ impl Planner {
 
     fn end_pass(&mut self) {
         self.pass = PassState::Ending;
+        self.actions.extend(self.resets.take_conflict().map(PlannerAction::Fail));
         self.actions.push_back(PlannerAction::EndPass);
     }
 

@@ -6,6 +6,8 @@
 //! **A row that a live peer holds is not written,** nor are the rows of its unread descendants, which are the peer's
 //! backlog. A forced start waits up to two TTLs in case an owner turns out to be dead (E5). A seek waits until it has
 //! observed a write by the owner.
+//!
+//! **A job fails instead of leaving such a row.** Its checkpoint may lie anywhere in the job's range, or past it (B6).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -94,6 +96,8 @@ pub(super) struct PendingResets {
     /// The writes sent since the rows were last read. The value is the shard's new progress if the write succeeded.
     sent: BTreeMap<ShardId, Option<LeaseProgress>>,
     seek: Option<SeekProgress>,
+    /// A shard that a job's forced start cannot reposition, because another instance reads it.
+    contested: Option<ShardId>,
 }
 
 impl PendingResets {
@@ -128,8 +132,22 @@ impl PendingResets {
         self.seek.is_some()
     }
 
+    pub(super) fn has_unwritten(&self) -> bool {
+        !self.unplanned.is_empty() || !self.rows.is_empty()
+    }
+
+    /// Returns the error that ends a job whose forced start has met another run.
+    pub(super) fn take_conflict(&mut self) -> Option<KinesisError> {
+        let problem = format!(
+            "another instance of this consumer is reading shard {}, so this job cannot start there; run it when that \
+             instance has ended, or under another consumer name. To share a job, use initial_position instead",
+            self.contested.take()?
+        );
+        Some(KinesisError::invalid("start_at", problem))
+    }
+
     /// Returns whether the seek in progress still has rows to write.
-    pub(super) fn is_writing_seek(&self) -> bool {
+    fn is_writing_seek(&self) -> bool {
         let planned = self.rows.values().map(|reset| &reset.cause);
         self.unplanned.iter().map(|(_, cause)| cause).chain(planned).any(|cause| matches!(cause, ResetCause::Seek(_)))
     }
@@ -301,7 +319,16 @@ impl PendingResets {
                     writing.insert(id);
                     continue;
                 }
-                _ => reset.next_step(id, ctx),
+                _ => match (reset.next_step(id, ctx), reset.cause) {
+                    (RowResetStep::Skip, ResetCause::ForcedStart(_)) if ctx.settings.must_reach_stop => {
+                        // A malformed row keeps a job from succeeding anyway, and gets the start once it is repaired.
+                        if ctx.table.unreadable_row(id).is_none() {
+                            self.contested = Some(id.clone());
+                        }
+                        RowResetStep::Wait
+                    }
+                    (step, _) => step,
+                },
             };
             reset.is_blocked = matches!(step, RowResetStep::Wait);
             match step {
@@ -390,8 +417,8 @@ impl RowReset {
     /// to another instance (`RowResetStep::Skip`) or fails. The decision depends on who holds the lease, and on what
     /// has happened to the row since the reset was planned.
     ///
-    /// A forced start waits for a peer or a malformed row only until its deadline, and then skips the row. It waits
-    /// without limit for an inferred shard, which no listing has shown, to be confirmed or removed. A seek keeps
+    /// A forced start waits for a live peer or a malformed row only until its deadline, and then skips the row. It
+    /// waits without limit for an inferred shard, which no listing has shown, to be confirmed or removed. A seek keeps
     /// waiting in any case, and `take_seek_result` enforces its deadline.
     fn next_step(&self, shard: &ShardId, PassContext { stream, table, local, .. }: PassContext<'_>) -> RowResetStep {
         let (ResetCause::ForcedStart(deadline) | ResetCause::Seek(deadline)) = self.cause;
@@ -406,6 +433,9 @@ impl RowReset {
         match (table.holder(shard), table.unreadable_row(shard)) {
             (_, Some(_)) if is_forced_start => wait,
             (_, Some(row)) => RowResetStep::Fail(row.error.clone()),
+            // While the table cannot be read, no lease expires, so the deadline alone does not show that the owner
+            // lives.
+            (LeaseHolder::Peer, _) if may_be_dead && !table.is_held_by_live_peer(shard) => RowResetStep::Wait,
             // Wait if the owner may be dead. Also wait if it has stored the shard's end, because it is about to release
             // the lease.
             (LeaseHolder::Peer, _) if may_be_dead || checkpoint.is_some_and(Checkpoint::is_end) => wait,

@@ -22,8 +22,8 @@ pub(super) enum LeaseHolder {
     Free,
     /// This instance holds the lease, or the lease was released at this instance's request.
     Mine,
-    /// The lease was released at another instance's request, and is reserved for that instance for two reads of the
-    /// table. After that the lease is free, because the requester may be dead.
+    /// The lease was released at another instance's request, and is reserved for that instance for two renewal
+    /// intervals. After that the lease is free, because the requester may be dead.
     ReservedForPeer,
     /// Another instance, or a duplicate process with the same owner id (E4), holds the lease, and it has not expired.
     Peer,

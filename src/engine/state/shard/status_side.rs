@@ -129,8 +129,8 @@ impl Shard {
             tracing::warn!(
                 shard = %self.id,
                 "a failed record is left to the next start, which counts its attempts anew: if every run ends before \
-                 that record has exhausted them, the checkpoint never passes it. End a job with `stop_at_tip()`, or \
-                 `reject` the record"
+                 that record has exhausted them, the checkpoint never passes it. End a job with `stop_at_tip()`, make \
+                 slow calls in `handle` or `map_retrying`, or `reject` the record"
             );
         }
     }
