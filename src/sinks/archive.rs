@@ -20,6 +20,14 @@
 //! Every object under `PREFIX/data/` is complete and committed. `docs/object-storage.md` describes the commit
 //! protocol and the permissions, and `docs/formats.md` the layout.
 
+// Read `writer` first, which runs the pipeline.
+//
+// - `files` has the settings, including the names of the time folders, and `layout` builds the paths from them.
+// - `input_gate` takes the items in, and `open_files` encodes them within the `memory` limit, as `json_lines` or
+//   `parquet`.
+// - `committer` and `queued_commits` run the commits. `shard_log` has their protocol, `entry` the stored format, and
+//   `logs` the claims.
+
 mod committer;
 mod encoder;
 mod entry;

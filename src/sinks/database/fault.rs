@@ -1,4 +1,5 @@
-//! Classifies database errors. This module does no I/O.
+//! Classifies database errors, with a table of error codes for each database, such as the SQLSTATEs of PostgreSQL. This
+//! module does no I/O.
 
 use std::error::Error;
 

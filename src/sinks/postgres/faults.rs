@@ -1,4 +1,5 @@
-//! Classifies the errors of a transaction. The logic is pure.
+//! Finds the SQLSTATE or the client's failure in the error of a transaction. The logic is pure. What each SQLSTATE
+//! means is decided in [`database::fault`](crate::sinks::database::fault).
 
 use std::{error::Error, iter};
 

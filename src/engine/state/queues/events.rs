@@ -243,8 +243,7 @@ impl SubscriptionEvents {
     }
 
     /// Takes the most urgent event for the subscription's stream to yield: the fatal error or the end of the stream
-    /// first, then errors, then deferred errors, which the stream holds back until their time. Redeliveries that are
-    /// due come last, and only if `allows_redeliveries` is `true`.
+    /// first, then errors. Redeliveries that are due come last, and only if `allows_redeliveries` is `true`.
     pub(crate) fn take(&self, now: Instant, allows_redeliveries: bool) -> Option<SubscriptionEvent> {
         let mut queue = lock(&self.queue);
         if queue.ended {
