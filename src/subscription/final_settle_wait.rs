@@ -1,5 +1,5 @@
-//! Decides how long a bounded read waits for outcomes after it has delivered all records (B6). The logic is pure:
-//! callers pass the time in.
+//! Decides how long a bounded read waits for outcomes after it has delivered all records (B6). Callers pass the
+//! time in.
 //!
 //! A nacked record can be redelivered only until the stream ends. But `collect` and `chunks` hold their records until
 //! the stream ends, and cannot be distinguished from a slow handler. So the wait times out if no record is settled for
@@ -8,11 +8,11 @@
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    config::{
-        settings::Settings,
-        timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
+    config::timing::{READ_END_FLUSH_DELAY, READ_END_GAP_TIMEOUT, READ_END_TIMEOUT},
+    engine::state::{
+        context::SubscriptionContext,
+        shard::{Shards, UnsettledSummary},
     },
-    engine::state::shard::UnsettledSummary,
 };
 
 /// The last observed summary of unsettled records, and the time since which it has not changed.
@@ -36,10 +36,13 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    pub(super) fn new(settings: &Settings, ends_in_step: bool) -> Self {
+    pub(super) fn new(context: &SubscriptionContext, shards: &Shards) -> Self {
+        let settings = &context.settings;
+        // No `collect` can follow a step that ends the pipeline, so a record in flight is most likely in a call.
+        let awaits_call =
+            context.job.has_reporting_step() && shards.all().iter().any(|shard| shard.in_flight_count() > 0);
         Self {
-            // No `collect` can follow a step that ends the pipeline, so an unsettled record is most likely in a call.
-            at_least: if ends_in_step { settings.patience } else { Duration::ZERO },
+            at_least: if awaits_call { settings.patience } else { Duration::ZERO },
             // A call can acknowledge by dropping only before the end, so it gets the time of the drain now.
             extra: if settings.acks_on_drop() { settings.drain_timeout } else { Duration::ZERO },
         }

@@ -10,6 +10,7 @@ use crate::{
     engine::state::{context::SubscriptionContext, lifecycle::CloseCause, shard::Shards, snapshot::snapshot},
     error::KinesisError,
     lease::{Lease, marks},
+    monitoring::status::health::HealthLimits,
     position::{KinesisPosition, service_now::ServiceNow},
 };
 
@@ -62,8 +63,12 @@ pub(super) fn start_deadline(context: &Arc<SubscriptionContext>, shards: &Arc<Sh
         if context.lifecycle.is_over() && context.job_outcome().is_ok() {
             return;
         }
-        let health = shards.upgrade().map(|shards| snapshot(&context, &shards).health());
-        let trouble = health.filter(|health| !health.is_ok() && context.lifecycle.is_running());
+        let stats =
+            shards.upgrade().filter(|_| context.lifecycle.is_running()).map(|shards| snapshot(&context, &shards));
+        // A failure that is too recent to count as a stall still explains a short deadline.
+        let strict = HealthLimits::default().failing(Duration::ZERO).sink(Duration::ZERO);
+        let trouble =
+            stats.and_then(|stats| [stats.health(), stats.health_within(&strict)].into_iter().find(|it| !it.is_ok()));
         _ = context.job.missed_deadline.set(trouble.map(|health| health.to_string().into()));
         context.close_because(&CloseCause::Signal);
     });

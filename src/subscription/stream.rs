@@ -409,9 +409,9 @@ impl Subscription {
             self.context.wakeups.request_pass();
             return Poll::Ready(());
         }
-        let allowance = Allowance::new(&self.context.settings, self.context.job.has_reporting_step());
         let unsettled = progress.is_some().then(|| self.unsettled());
-        let end_action = unsettled.map(|unsettled| self.final_wait.next_action(unsettled, allowance, now));
+        let end_action = unsettled
+            .map(|unsettled| self.final_wait.next_action(unsettled, Allowance::new(&self.context, &self.shards), now));
         let recheck_at = match end_action {
             Some(ReadEndAction::End) if progress.is_some_and(|progress| progress.awaits_peers()) => None,
             Some(ReadEndAction::End) if self.next_drops_at().is_some() => None,

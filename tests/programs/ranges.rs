@@ -127,3 +127,16 @@ async fn a_job_that_ends_in_a_step_retries_a_lookup_that_times_out_at_its_end() 
         assert_eq!(rows.into_inner(), (0..100).collect());
     }
 }
+
+// B6
+#[tokio::test(start_paused = true)]
+async fn a_missed_deadline_names_a_lease_store_that_has_failed_from_the_start() {
+    for deadline in [5, 45] {
+        let now = Instant::now();
+        let failing = Wrapper::new(MemoryLeaseStore::new()).fail_reads(now..now + seconds(NEVER));
+        let broker = kinesis(1).connect(1_000, failing).await;
+        let records = broker.subscribe(range(&(0..100)).deadline(seconds(deadline))).await.unwrap();
+        let error = records.handle(1, async |_| io::Result::Ok(())).await.unwrap_err().to_string();
+        assert!(error.contains("deadline") && error.contains("the lease store failed"), "{error}");
+    }
+}

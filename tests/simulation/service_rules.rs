@@ -21,9 +21,9 @@ use crate::{
     util::mutex::lock,
 };
 
-const AUTO: &str = "kinesis_stream::state::service::key_distribution: the stream ignores partition keys";
-const DISCARDED: &str = "kinesis_stream::state::service::key_distribution: user records of other shards are discarded";
-const DELIVERED: &str = "kinesis_stream::state::service::key_distribution: user records of other shards are delivered";
+const AUTO: &str = "engine::state::service::key_distribution: the stream ignores partition keys";
+const DISCARDED: &str = "engine::state::service::key_distribution: user records of other shards are discarded";
+const DELIVERED: &str = "engine::state::service::key_distribution: user records of other shards are delivered";
 
 async fn connected(kinesis: &Emulator) -> ConnectedKinesisBroker {
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();

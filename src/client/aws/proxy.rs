@@ -160,7 +160,7 @@ mod tests {
             if env::var(CHILD).is_ok() {
                 return list_from_this_host();
             }
-            let this = "aws::proxy::tests::direct::a_server_on_this_host_is_reached_although_the_environment_names_a_dead_proxy";
+            let this = "client::aws::proxy::tests::direct::a_server_on_this_host_is_reached_although_the_environment_names_a_dead_proxy";
             let mut child = Command::new(env::current_exe().unwrap());
             for proxy in ["HTTP_PROXY", "ALL_PROXY"] {
                 child.env(proxy, "http://127.0.0.1:9");

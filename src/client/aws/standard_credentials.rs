@@ -80,7 +80,7 @@ mod tests {
             return load_twice(&env::var(FILE).unwrap());
         }
         let file = env::temp_dir().join(format!("kinesis-stream-{}", uuid::Uuid::new_v4()));
-        let this = "aws::standard_credentials::tests::keys_that_are_replaced_in_a_profile_are_picked_up";
+        let this = "client::aws::standard_credentials::tests::keys_that_are_replaced_in_a_profile_are_picked_up";
         // The environment of a process cannot be changed safely, so a child has another one.
         let child = Command::new(env::current_exe().unwrap())
             .args(["--exact", this])

@@ -408,11 +408,11 @@ mod tests {
                 "a:after(p) b:after(p) c:after(a) d:after(a) m:after(q) p:ready q:ready",
             ),
             (
-                "from a record of a closed shard, which is read with all its descendants",
+                "from a record of a closed shard, which skips no other shard",
                 "record of m",
                 "p! m!<p c!<m d<c o! e<o",
                 "",
-                "c:after(m) d:after(c) e:ready m:ready o:passed p:passed",
+                "c:after(m) d:after(c) e:after(o) m:after(p) o:ready p:ready",
             ),
             ("nothing but a closed shard", "latest", "p!", "", "p:passed"),
             ("an empty closed shard", "horizon", "p!", "", "p:ready"),

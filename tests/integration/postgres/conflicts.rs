@@ -81,7 +81,7 @@ async fn shards_that_deadlock_are_written_one_at_a_time_with_one_warning() {
     // Each of the first eight transactions can conflict, and then one for each widening.
     let found = conflicts(&job, &[job.sink()]).await;
     assert!((1..=12).contains(&found), "{found}");
-    let target = "kinesis_stream::database::write_loop";
+    let target = "kinesis_stream::sinks::database::write_loop";
     assert_eq!(log.with(&["WARN", target, "sort the rows", "max_connections(1)"]).len(), 1);
 }
 

@@ -6,7 +6,8 @@ use futures::{SinkExt, StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    Answer, Archived, BatchLoop, ConcurrentLoop, Database, ENDINGS, Handle, Job, Loop, STEPS, incomplete, job,
+    Answer, BatchLoop, ConcurrentLoop, ENDINGS, EachChunk, Handle, Job, Loop, Process, ProcessChunks, STEPS,
+    incomplete, job,
 };
 use crate::{
     Acker, FailureKind, KinesisError, Outgoing, PublishTo, TryChunkStreamExt,
@@ -50,18 +51,19 @@ async fn a_signal_is_an_error_after_the_records_in_flight_are_finished() {
 
 // B6
 #[tokio::test(start_paused = true)]
-async fn a_write_that_fails_after_the_stream_has_ended_is_an_error() {
-    for ending in STEPS {
+async fn a_write_that_fails_after_a_slow_lookup_is_retried_unless_the_stream_has_ended() {
+    let late = [Handle, Process, ProcessChunks, EachChunk].map(|ending| (ending, 122));
+    for (ending, lookup) in STEPS.map(|ending| (ending, 6)).into_iter().chain(late) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
         let fails_once =
             |row: &Item| if index(row) == 7 && row.attempt() == 1 { Answer::Fails } else { Answer::Stores };
         let nightly = Job::new(ending).answering(fails_once);
-        let rows = look_up(items(nightly.subscribe(&harness, "me", job()).await), 64, |_| seconds(6));
+        let rows = look_up(items(nightly.subscribe(&harness, "me", job()).await), 64, move |_| seconds(lookup));
         let result = nightly.write_all(rows).await;
-        // The built-in sinks keep the stream open for longer.
-        if matches!(ending, Database | Archived) {
+        if lookup < 120 {
             result.unwrap();
+            assert_eq!(nightly.rows(), 20, "{ending:?}");
         } else {
             assert_eq!(nightly.rows(), 19, "{ending:?}");
             incomplete(result, ending);

@@ -135,14 +135,16 @@ async fn backfill(lookup: u64) -> (Result<(), KinesisError>, Tally) {
 // B6, A12
 #[tokio::test(start_paused = true)]
 async fn a_backfill_waits_for_a_lookup_that_fails_late() {
-    let (result, tally) = backfill(5).await;
-    assert_eq!((result.is_ok(), tally), (true, EACH_ONCE), "{result:?}");
+    for lookup in [5, 40] {
+        let (result, tally) = backfill(lookup).await;
+        assert_eq!((result.is_ok(), tally), (true, EACH_ONCE), "{result:?}");
+    }
 }
 
 // B6
 #[tokio::test(start_paused = true)]
 async fn a_backfill_that_ends_with_work_left_is_an_error() {
-    let (result, tally) = backfill(40).await;
+    let (result, tally) = backfill(130).await;
     assert!(result.is_err(), "{tally:?}");
 }
 

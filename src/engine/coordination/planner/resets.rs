@@ -139,8 +139,8 @@ impl PendingResets {
     /// Returns the error that ends a job whose forced start has met another run.
     pub(super) fn take_conflict(&mut self) -> Option<KinesisError> {
         let problem = format!(
-            "another instance of this consumer is reading shard {}, so this job cannot start there; run it when that \
-             instance has ended, or under another consumer name. To share a job, use initial_position instead",
+            "another instance of this consumer holds shard {}, so this job cannot start there; run the job alone, or \
+             under another consumer name. To share a job, use initial_position instead",
             self.contested.take()?
         );
         Some(KinesisError::invalid("start_at", problem))
