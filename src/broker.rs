@@ -637,8 +637,8 @@ impl ConnectedKinesisBroker {
     ///   reported that. A relayed record does not count if it was nacked, or if the next start reads it again.
     /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range, even if its
     ///   pipeline has already returned that error. But if a step of the library has ended the job with another error,
-    ///   no `Incomplete` hides that. A job does not count if the consumer's next subscription to that stream has
-    ///   continued at its checkpoints or repeated its range, unless records have expired.
+    ///   no `Incomplete` hides that. After a later subscription of the same consumer and stream, a job counts only if
+    ///   its stream has ended without the error, and that subscription does not read what the job has left.
     ///
     /// # Cancel safety
     ///

@@ -137,14 +137,14 @@ impl KinesisPosition {
         Self(RequestedPosition::Ago(time))
     }
 
-    /// At one record of one shard. The position has no effect on other shards: as an initial position, it leaves
-    /// them to start at their oldest record.
+    /// At one record of one shard. As an initial position, it skips the ancestors of its shard, and leaves all others
+    /// to start at their oldest record.
     pub fn sequence(shard: impl Into<ShardId>, sequence_number: impl Into<SequenceNumber>) -> Self {
         Self::fixed(Position::Sequence(shard.into(), sequence_number.into().into()))
     }
 
-    /// Directly after one record of one shard, such as the last record that a sink has stored. As with
-    /// [`sequence`](Self::sequence), the position has no effect on other shards.
+    /// Directly after one record of one shard, such as the last record that a sink has stored. Other shards
+    /// start as with [`sequence`](Self::sequence).
     pub fn after(shard: impl Into<ShardId>, sequence_number: impl Into<SequenceNumber>) -> Self {
         Self::fixed(Position::After(shard.into(), sequence_number.into()))
     }

@@ -70,7 +70,7 @@ struct OpenConnection {
     next_broker: BrokerId,
     /// Keyed by consumer and stream. A finished subscription stays until a new subscription replaces it.
     subscriptions: BTreeMap<(Arc<str>, Arc<str>), RegisteredSubscription>,
-    /// For each broker, the first error of a job whose subscription was replaced by one that does not make up for it.
+    /// For each broker, the first unreported error of a job whose subscription was replaced.
     failed_jobs: BTreeMap<BrokerId, KinesisError>,
 }
 

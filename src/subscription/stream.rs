@@ -286,6 +286,7 @@ impl Subscription {
         // A combinator such as `collect` settles its records only after the end, and would drop them at an error.
         let awaits_end = || context.lifecycle.has_reached_stop() && self.unsettled().records > 0;
         let yields_outcome = context.settings.must_reach_stop && !is_reported && !awaits_end();
+        context.job.has_ended_silently.store(!is_reported && !yields_outcome, Ordering::Relaxed);
         // No poll follows the end, so the drops of the drain could not be confirmed.
         let awaits_drops = context.settings.acks_on_drop() && context.lifecycle.is_stopped();
         if !yields_outcome && !awaits_drops {

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, io, ops::Range};
 
-use kinesis_stream::{LeaseStore, MemoryLeaseStore, Take, prelude::*};
+use kinesis_stream::{Held, LeaseStore, MemoryLeaseStore, Take, Write, prelude::*};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -139,4 +139,33 @@ async fn a_missed_deadline_names_a_lease_store_that_has_failed_from_the_start() 
         let error = records.handle(1, async |_| io::Result::Ok(())).await.unwrap_err().to_string();
         assert!(error.contains("deadline") && error.contains("the lease store failed"), "{error}");
     }
+}
+
+// R6, B6
+#[tokio::test(start_paused = true)]
+async fn a_backfill_is_not_kept_from_a_shard_that_a_dead_instance_has_asked_for() {
+    let (kinesis, leases) = (kinesis(1), MemoryLeaseStore::new());
+    backfill(kinesis.connect(1_000, leases.clone()).await, &(500..900)).await.0.unwrap();
+    let row = leases.leases("default", "quakes").await.unwrap().remove(0);
+    let take = Take::new(row.key.clone(), "stopped").with_seen(Some(row.seen()));
+    let Write::Applied(row) = leases.take(&take).await.unwrap() else { panic!("the lease is free") };
+    assert_eq!(leases.ask(&row.key, row.seen(), "killed").await.unwrap(), Write::Applied(()));
+    assert_eq!(leases.release(&Held::new(row.key, "stopped", row.epoch)).await.unwrap(), Write::Applied(()));
+    let (result, handled) = backfill(kinesis.connect(5_000, leases).await, &(100..400)).await;
+    result.unwrap();
+    assert_eq!(handled, (100..400).collect());
+}
+
+// L7
+#[tokio::test(start_paused = true)]
+async fn shutdown_does_not_repeat_the_error_of_a_range_that_the_program_has_retried() {
+    let broker = kinesis(1).connect(1_000, MemoryLeaseStore::new()).await;
+    let store = async |_: &Delivery| {
+        sleep(seconds(1)).await;
+        io::Result::Ok(())
+    };
+    let hurried = broker.subscribe(range(&(0..100)).deadline(seconds(10))).await.unwrap();
+    assert!(matches!(hurried.handle(1, store).await, Err(KinesisError::Incomplete { .. })));
+    broker.subscribe(range(&(0..110))).await.unwrap().handle(1, store).await.unwrap();
+    broker.shutdown().await.unwrap();
 }

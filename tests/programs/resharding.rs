@@ -81,3 +81,18 @@ async fn an_initial_position_at_a_record_skips_nothing_in_other_shards() {
     let expected = [70..95, 0..95, 0..SPLIT, SPLIT..95].map(|times| times.step_by(10).collect::<Vec<_>>());
     assert_eq!(arrivals.into_values().collect::<Vec<_>>(), expected);
 }
+
+// R5
+#[tokio::test(start_paused = true)]
+async fn an_initial_position_at_a_record_skips_the_ancestors_of_its_shard() {
+    let kinesis = Lineage::new(10, [vec![(0..SPLIT, &[][..]), (SPLIT..MERGE, &[0]), (MERGE..NEVER, &[1])]]);
+    let broker = kinesis.connect(155, MemoryLeaseStore::new()).await;
+    let position = KinesisPosition::sequence("shardId-000000000002", (START + 140).to_string());
+    let mut records = broker.subscribe(live().initial_position(position).stop_at_tip()).await.unwrap();
+    let mut arrivals = Vec::new();
+    while let Some(record) = records.try_next().await.unwrap() {
+        arrivals.push(arrival(&record));
+        record.ack();
+    }
+    assert_eq!(arrivals, [140, 150]);
+}

@@ -83,9 +83,17 @@ pub(crate) struct InitialShards {
 
 impl InitialShards {
     /// Records the `listed` shards as the shards that existed when the subscription started. Decides for each whether
-    /// it is skipped if it has never been read, which is the case if it is closed and `start` would open it at the tip.
+    /// it is skipped if it has never been read, which is the case if it is closed, and `start` would open it at the tip
+    /// or names a record of its descendant.
     pub(crate) fn new<'a>(start: &ResolvedStart, listed: impl IntoIterator<Item = &'a ListedShard>) -> Self {
-        let shards = listed.into_iter().map(|shard| (shard.id.clone(), shard.closed && start.skips_if_closed()));
+        let listed: BTreeMap<_, _> = listed.into_iter().map(|shard| (&shard.id, shard)).collect();
+        let (mut ancestors, mut to_visit) = (BTreeSet::new(), Vec::from_iter(start.named_shard()));
+        while let Some(shard) = to_visit.pop() {
+            let parents = listed.get(shard).into_iter().flat_map(|shard| &shard.parents);
+            to_visit.extend(parents.filter(|parent| ancestors.insert(*parent)));
+        }
+        let is_before_start = |shard: &ShardId| start.skips_if_closed() || ancestors.contains(shard);
+        let shards = listed.values().map(|shard| (shard.id.clone(), shard.closed && is_before_start(&shard.id)));
         Self { skip_if_unread: shards.collect(), new_lineages: BTreeSet::new(), has_unlisted_rows: false }
     }
 
@@ -408,11 +416,11 @@ mod tests {
                 "a:after(p) b:after(p) c:after(a) d:after(a) m:after(q) p:ready q:ready",
             ),
             (
-                "from a record of a closed shard, which skips no other shard",
+                "from a record of a closed shard, which skips only the ancestors of that shard",
                 "record of m",
                 "p! m!<p c!<m d<c o! e<o",
                 "",
-                "c:after(m) d:after(c) e:after(o) m:after(p) o:ready p:ready",
+                "c:after(m) d:after(c) e:after(o) m:ready o:ready p:passed",
             ),
             ("nothing but a closed shard", "latest", "p!", "", "p:passed"),
             ("an empty closed shard", "horizon", "p!", "", "p:ready"),

@@ -36,6 +36,8 @@ pub(crate) struct JobState {
     pub(crate) accepts_gaps: AtomicBool,
     /// Whether the last step has ended with an error, which explains an incomplete range better than `Incomplete`.
     pub(crate) has_step_failed: AtomicBool,
+    /// Whether the stream has ended although neither it nor a step returns the outcome, which leaves only `shutdown`.
+    pub(crate) has_ended_silently: AtomicBool,
     pub(crate) deadline_task: OnceLock<AbortOnDropHandle<()>>,
     /// Set when the deadline has passed. Holds the description of the health at that time, unless that was good.
     pub(crate) missed_deadline: OnceLock<Option<Arc<str>>>,

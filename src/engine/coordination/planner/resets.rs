@@ -139,8 +139,8 @@ impl PendingResets {
     /// Returns the error that ends a job whose forced start has met another run.
     pub(super) fn take_conflict(&mut self) -> Option<KinesisError> {
         let problem = format!(
-            "another instance of this consumer holds shard {}, so this job cannot start there; run the job alone, or \
-             under another consumer name. To share a job, use initial_position instead",
+            "another instance of this consumer was reading shard {} when this job began; run the job again once that \
+             instance has ended, or under another consumer name. To share a job, use initial_position instead",
             self.contested.take()?
         );
         Some(KinesisError::invalid("start_at", problem))
@@ -439,6 +439,8 @@ impl RowReset {
             // Wait if the owner may be dead. Also wait if it has stored the shard's end, because it is about to release
             // the lease.
             (LeaseHolder::Peer, _) if may_be_dead || checkpoint.is_some_and(Checkpoint::is_end) => wait,
+            // The requester may be dead, in which case its reservation lapses before the deadline.
+            (LeaseHolder::ReservedForPeer, _) if is_forced_start => wait,
             (LeaseHolder::Peer | LeaseHolder::ReservedForPeer, _) => RowResetStep::Skip,
             _ if local.view(shard).is_held() => RowResetStep::Write,
             _ if self.has_peer_held_ancestor && is_unread => RowResetStep::Skip,

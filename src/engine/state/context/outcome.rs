@@ -88,13 +88,14 @@ impl SubscriptionContext {
         }
     }
 
-    /// Returns the job's error for `shutdown`, unless a later subscription with the settings `next` reads what the job
-    /// has left: it continues at the checkpoints, or repeats the range. Nothing makes up for expired records.
+    /// Returns the job's error for `shutdown`, if the program cannot know it, unless a later subscription with the
+    /// settings `next` reads what the job has left: it continues at the checkpoints, or repeats the range. Nothing
+    /// makes up for expired records.
     pub(crate) fn outcome_when_replaced(&self, next: &Settings) -> Result<(), KinesisError> {
         let own = &self.settings;
         let is_retry = next.start_at.is_none() || (&next.start_at, &next.stop_at) == (&own.start_at, &own.stop_at);
         let has_gap = self.lifecycle.report().is_some_and(|report| report.shortfall == Some(Shortfall::Gap));
-        if is_retry && !has_gap { Ok(()) } else { self.outcome_at_shutdown() }
+        if self.job.has_ended_silently.load(Relaxed) && (has_gap || !is_retry) { self.job_outcome() } else { Ok(()) }
     }
 
     /// Returns the error of a job that is over and has failed. Returns `Ok` for any other subscription.
