@@ -66,7 +66,7 @@ pub(super) struct KeyedExecutor<T, Fut> {
     has_abandoned_source: bool,
     /// The caller must poll this before each [`poll_finished`](Self::poll_finished).
     pub(super) yield_point: YieldPoint,
-    /// When to next check the conditions that have no waker. See [`needs_recheck_timer`](Dispatcher::needs_recheck_timer).
+    /// When to next check the conditions that have no waker. See [`Dispatcher::needs_recheck_timer`].
     recheck_at: Option<Instant>,
     timer: Timer,
 }
