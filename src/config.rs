@@ -2,6 +2,7 @@
 //!
 //! - `redelivery`: when a nacked record is redelivered, and when it becomes a dead letter or an error.
 //! - `dead_letter_function`: a user-provided function that stores dead letters.
+//! - `sink_check`: a user-provided function that says whether the sink works.
 //! - `max_age`: which records are too old to be delivered, and what happens to them.
 //! - `position_sink`: which sink stores the positions.
 //! - `fan_out`: which enhanced fan-out consumer a subscription uses.
@@ -22,6 +23,7 @@ pub(crate) mod max_age;
 pub(crate) mod position_sink;
 pub(crate) mod redelivery;
 pub(crate) mod settings;
+pub(crate) mod sink_check;
 pub(crate) mod stream_arn;
 pub(crate) mod timing;
 pub(crate) mod wire_format;

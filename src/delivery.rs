@@ -10,7 +10,7 @@
 //! - `acker`: [`Acker`], which settles one record or one part of a record, and defines the effect of a drop.
 //! - `delivered_record`: the path of an ack or a nack to the shard. `part_outcomes` and `part_stages` hold the state
 //!   that the parts of a split record share, and `record_box` reuses its allocation.
-//! - `exemption`: whether a failed attempt counts. [`probe`]: an acknowledged record that tests the sink again.
+//! - `exemption`: whether a failed attempt counts. [`probe`]: an acknowledged record that tests the program.
 //! - [`step`]: the interface for adapters and sinks, which access a delivery's shard through `shard_handle`.
 //! - `ack_set`: [`AckSet`], which combines many ackers without keeping their records.
 //! - `positions`: the positions that a sink may store together with a group of deliveries.

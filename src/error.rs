@@ -2,6 +2,7 @@
 //!
 //! - [`service`]: failures of single calls to Kinesis or the lease store, which errors carry as their source.
 //! - [`chain`]: formats an error and its causes on one line, for logs.
+//! - [`function`]: the errors that the user's functions may return.
 //! - [`work`]: classifies errors by the work that they interrupt, and by whether they can clear without an operator.
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -22,6 +23,7 @@ use crate::{
 };
 
 pub(crate) mod chain;
+pub(crate) mod function;
 pub(crate) mod service;
 pub(crate) mod work;
 

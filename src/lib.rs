@@ -53,6 +53,7 @@
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("archive").close_on_signals().connect().await?;
 //!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
+//!     let quakes = quakes.sink_check(async || std::io::stdout().flush()); // Says whether a failure is an outage.
 //!     let quakes = broker.subscribe(quakes).await?;
 //!     let consumed = quakes
 //!         .map(async |quake| {
@@ -92,13 +93,14 @@
 //! # use std::time::Duration;
 //! # use kinesis_stream::prelude::*;
 //! # async fn page(place: &str) -> anyhow::Result<()> { Ok(()) }
+//! # async fn ping_pager() -> anyhow::Result<()> { Ok(()) }
 //! # async fn example(broker: ConnectedKinesisBroker) -> Result<(), KinesisError> {
 //! async fn notify(quake: &Delivery) -> anyhow::Result<()> {
 //!     let place = str::from_utf8(quake.payload()).map_err(HandlerError::reject)?; // A dead letter at once.
 //!     page(place).await // After any other error, the record is retried, for five attempts in all.
 //! }
 //!
-//! let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead");
+//! let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").sink_check(ping_pager);
 //! broker.subscribe(quakes).await?.handle(32, notify).timeout(Duration::from_secs(10)).await
 //! # }
 //! ```

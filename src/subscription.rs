@@ -6,9 +6,8 @@
 //!    subscription.
 //! 2. [`stream`]: [`Subscription`], which yields errors, redeliveries, and the records from the [`merge`] of all
 //!    shards. [`tolerant`] reports the errors that the library handles, [`coop_yield`] makes a busy task yield, and
-//!    [`final_settle_wait`] ends a bounded read. [`prober`] repeats an acknowledged record to test the sink, and
-//!    [`solo`] keeps such a probe or a last attempt apart from other records. [`suspects`] does that for a record
-//!    that may end the program.
+//!    [`final_settle_wait`] ends a bounded read. [`solo`] keeps a last attempt apart from other records, and
+//!    [`suspects`] does that for a record that may end the program.
 //! 3. The handles: [`close`], [`pause`], [`seek`], [`stats_handle`]. [`close_on`] closes a subscription when a future
 //!    completes, and [`signals`] when the process gets a shutdown signal. [`read_control`] is the handle through which
 //!    `batches` sets the read limit.
@@ -24,7 +23,6 @@ mod final_settle_wait;
 mod job_start;
 mod merge;
 pub(crate) mod pause;
-mod prober;
 pub(crate) mod read_control;
 pub(crate) mod seek;
 pub(crate) mod signals;

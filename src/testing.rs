@@ -104,8 +104,9 @@ pub fn batch<R: Into<TestRecord>>(records: impl IntoIterator<Item = R>) -> (Batc
 ///
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), KinesisError> {
+/// let stream = KinesisStream::reliable("orders").max_attempts(2).dead_letter("orders-dead");
 /// let (orders, verdicts) = testing::subscription(["no book", "one book"])
-///     .stream(KinesisStream::reliable("orders").max_attempts(2).dead_letter("orders-dead"))
+///     .stream(stream.sink_check(async || std::io::Result::Ok(())))
 ///     .await;
 ///
 /// orders

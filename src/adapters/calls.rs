@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use self::{
     call_tasks::{CallSpawner, RunningCall},
     call_timeout::{CallTimeout, CallTimeoutPool},
-    handler_error::{FailureClass, FunctionError, classify_error},
+    handler_error::{FailureClass, classify_error},
     refused_items::RefusedItems,
     retry_queue::{DueRetry, QueuedRetry, RetryQueue, should_skip_call},
 };
@@ -49,6 +49,7 @@ use crate::{
             StepRetryState, StepRole, admit_start, panic_reason,
         },
     },
+    error::function::FunctionError,
 };
 
 /// Owns a delivery for the duration of a call. Dropping the guard nacks the delivery, regardless of `on_drop`.
@@ -109,6 +110,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         if !admit_start(delivery.handle(), StartPhase::FirstPoll { was_running })
             || delivery.is_part() && should_skip_call(delivery)
             || delivery.is_outdated_probe()
+            || delivery.handle().refuse_without_sink_check()
         {
             return Called { attempt, result: None };
         }
@@ -263,11 +265,6 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                         Ok((value, call)) => {
                             delivery.handle().on_call_success(call);
                             self.on_success(&mut delivery, attempt.retry_state.take());
-                            if delivery.is_probe_of(self.starter.step_id) {
-                                delivery.skip();
-                                self.executor.release_queue(queue);
-                                continue;
-                            }
                             delivery
                                 .set_shuffled(queue.is_none() && self.executor.dispatcher.keys.may_reorder(&delivery));
                             let finished = finish(delivery, value);
@@ -352,7 +349,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         &mut self,
         mut delivery: Delivery<T>,
         saved_attempts: Option<SavedAttempts>,
-        (mut nack, reason): (Nack, NackReason),
+        (nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
         if self.executor.input.role == StepRole::Handle {
@@ -364,12 +361,6 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
             return self.executor.release_queue(queue);
         }
         self.last_failure_was_timeout = nack == Nack::TimedOut;
-        // The end of the input may be a request to stop, which must not turn records that fail during an outage into
-        // dead letters. Such records are finished if the outage ends during the drain, and are otherwise left for the
-        // next start.
-        if matches!(nack, Nack::Retry(_) | Nack::TimedOut) && self.executor.input.is_stopping_in_outage() {
-            nack = Nack::Unavailable;
-        }
         let saved_attempts = saved_attempts.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
         match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::CallingStep) {
             Some((delivery, delay)) => self.retries.add(QueuedRetry::new(delivery, saved_attempts, queue), delay),

@@ -13,7 +13,6 @@ pub(super) mod key_order;
 mod key_queues;
 mod key_wait_limit;
 pub(super) mod prefetch;
-mod probed_keys;
 mod reserved_slot;
 mod running;
 mod slot_queue;
@@ -405,9 +404,6 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
             self.input.set_saturated(false);
         }
         let Some(tracked) = queue else { return };
-        if tracked.record_key.record_id.is_probe() {
-            return self.dispatcher.resume_probed_key(tracked.queue_id);
-        }
         self.dispatcher.keys.on_work_finished(&tracked);
         if tracked.outcome() == RecordOutcome::Nacked {
             self.dispatcher.keys.nack_failed_parts();

@@ -6,7 +6,7 @@ use futures::Stream;
 
 use super::{
     batches::{Batches, batch_builder::Grouping},
-    calls::{Called, handle::Handle, handler_error::FunctionError, map_retrying::MapRetrying, retrying_calls},
+    calls::{Called, handle::Handle, map_retrying::MapRetrying, retrying_calls},
     closable::Closable,
     concurrent::{buffer_by::BufferBy, key_order::QueueBy},
     delivery_fn::DeliveryFn,
@@ -19,7 +19,7 @@ use crate::{
         Delivery,
         step::{StepId, StepRole},
     },
-    error::KinesisError,
+    error::{KinesisError, function::FunctionError},
 };
 
 /// An extension trait for streams of deliveries. It adds what the combinators of [`futures`] do not offer: concurrent

@@ -86,7 +86,7 @@ impl<A> FoldState<A> {
         mut add: impl FnMut(&mut A, &Delivery<T>) -> Result<usize, X>,
     ) {
         if delivery.is_probe() {
-            return self.drop_probe(delivery, |probe| drop(add(&mut init(probe), probe)));
+            return delivery.stop_probe();
         }
         let record = delivery.handle().key();
         let folds = self.shards.entry((record.shard, record.record_id.generation())).or_insert_with(|| {
@@ -152,19 +152,6 @@ impl<A> FoldState<A> {
             let due = now + FOLD_RECHECK_INTERVAL.min(self.limits.max_wait);
             self.recheck_at = Some(self.recheck_at.map_or(due, |at| at.min(due)));
         }
-    }
-
-    /// Ends a probe, which must not count in a fold (B3). If it is meant for the functions of this step, `fold_alone`
-    /// calls them with a value that is thrown away.
-    #[cold]
-    fn drop_probe<T>(&self, probe: Delivery<T>, fold_alone: impl FnOnce(&Delivery<T>)) {
-        if probe.is_probe_of(self.step)
-            && let Err(panicked) = call_guarded(self.step, &probe, || fold_alone(&probe))
-        {
-            return panicked.nack(probe);
-        }
-        probe.enter_fold(false);
-        probe.stop_probe();
     }
 
     /// Seals the folds that are due, closes the sealed folds that are complete, and sets the time of the next check.

@@ -7,7 +7,8 @@ use std::{
 };
 
 use crate::{
-    config::dead_letter_function::DeadLetterFunction,
+    config::{dead_letter_function::DeadLetterFunction, sink_check::SinkCheck},
+    error::KinesisError,
     util::{backoff::exponential_backoff, redacted::redact_values},
 };
 
@@ -26,6 +27,7 @@ pub(crate) struct RetrySettings {
     pub(crate) initial_backoff: Duration,
     pub(crate) max_backoff: Duration,
     pub(crate) max_attempts: Option<u32>,
+    pub(crate) sink_check: Option<SinkCheck>,
     /// The length of a run of rejections that ends the subscription.
     pub(crate) stop_after_rejections: Option<u32>,
     pub(crate) dead_letter: Option<Arc<str>>,
@@ -86,6 +88,21 @@ impl RetrySettings {
     pub(crate) fn has_attempt_limit(&self) -> bool {
         self.max_attempts.is_some_and(|limit| limit < u32::MAX)
     }
+
+    /// Returns whether an outage would make dead letters of good records, because nothing can tell it from bad ones.
+    #[inline]
+    pub(crate) fn lacks_sink_check(&self) -> bool {
+        self.sink_check.is_none() && self.has_attempt_limit() && self.has_dead_letters()
+    }
+}
+
+/// Returns the error for a program that [lacks a check](RetrySettings::lacks_sink_check). `cause` says what needs it.
+pub(crate) fn missing_sink_check(cause: impl fmt::Display) -> KinesisError {
+    let problem = format!(
+        "{cause}, so an outage would make dead letters of good records. Add `sink_check`, which says whether what you \
+         call is working, or set `max_attempts(u32::MAX)` to set aside only the records that you reject"
+    );
+    KinesisError::invalid("sink_check", problem)
 }
 
 impl Default for RetrySettings {
@@ -94,6 +111,7 @@ impl Default for RetrySettings {
             initial_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_mins(1),
             max_attempts: None,
+            sink_check: None,
             stop_after_rejections: None,
             dead_letter: None,
             create_dead_letter: None,

@@ -78,9 +78,12 @@ pub(crate) const MAX_PROBE_RECORDS: usize = 64;
 /// tries many records in one call, so it can afford to look far for the end of a run of bad records.
 pub(crate) const MAX_CHUNK_PROBE_RECORDS: usize = 2_048;
 
-/// How long no new record must have been tried, and how long ago the last such probe must have failed, before an
-/// acknowledged record is delivered again as a probe. This is also the least `patience` of a job that waits for one.
-pub(crate) const REPEAT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time between the starts of two calls of the sink's check.
+pub(crate) const SINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A check that has not answered after this long has failed.
+pub(crate) const SINK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a step that holds a failed last attempt looks for the check's answer.
+pub(crate) const CHECK_ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a delivery that has to be alone waits for the records in flight while none of them gets an outcome, and how
 /// long the other records then wait for its own outcome. This outlasts a write that fails at a timeout of 30 s.
@@ -268,8 +271,8 @@ const _: () = {
     assert!(
         is_shorter(INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF) && is_shorter(MAX_OUTAGE_BACKOFF, FAILURE_RETENTION)
     );
-    // An open breaker tries new records at every other probe, so it does so before an acknowledged record is repeated.
-    assert!(is_shorter(MAX_OUTAGE_BACKOFF.saturating_mul(2), REPEAT_PROBE_INTERVAL));
+    // A last attempt is judged within the drain of a close, even if it has just missed a check that hangs.
+    assert!(is_shorter(SINK_CHECK_TIMEOUT.saturating_mul(2), DEFAULT_DRAIN_TIMEOUT));
     // Early retries do not replace every backoff, and a refused record gets early retries before it stalls its shard.
     assert!(is_shorter(MAX_OVERLOAD_BACKOFF, EARLY_RETRY_INTERVAL));
     assert!(is_shorter(EARLY_RETRY_INTERVAL, OVERLOAD_STALL_LIMIT));

@@ -1,12 +1,7 @@
 //! `AckSet` combines many ackers without keeping their records (A10). See `state/progress/tracker.rs` for how a
 //! `CheckpointHold` makes that safe.
 
-use std::{
-    collections::BTreeMap,
-    fmt, mem,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, mem, sync::Arc};
 
 use crate::{
     config::redelivery::NackReason,
@@ -14,9 +9,9 @@ use crate::{
     engine::state::{
         failures::{
             breaker::FailedAttempt,
-            evidence::{FailureTick, ObservedSuccess, UserFunction},
             nack::Nack,
             streak::FailureSymptom,
+            successes::{FailureTick, ObservedSuccess, UserFunction},
         },
         progress::{
             assignment::Assignment,
@@ -128,7 +123,7 @@ impl ShardRange {
     /// The nack is counted, logged and reported to the circuit breaker only if it causes the rewind and the
     /// subscription is still running.
     fn nack(self, reason: &NackReason) {
-        let Self { shard, last, records, verdicts, .. } = self;
+        let Self { shard, last, records, delivered_at, verdicts, .. } = self;
         let context = &shard.context;
         for verdict in verdicts {
             OpenVerdict::on_nacked(&mut Some(verdict), Nack::Retry(None), reason, false);
@@ -143,8 +138,8 @@ impl ShardRange {
                 records: records as u64,
                 is_inherited_unsettled: false,
                 sibling_history: None,
-                is_last_attempt: false,
-                backoff: Duration::ZERO,
+                is_in_batch: false,
+                start_tick: delivered_at,
             };
             context.breaker.on_failure(attempt, &mut None, reason);
             let message = "a set of records was given back: its shard is read again from the checkpoint";
@@ -173,10 +168,6 @@ impl AckSet {
         let mut acker: Acker = delivery.into();
         acker.delivered.leave_call();
         let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.record_id);
-        let has_sets = &delivered.handle.state.context.pipeline.has_sets;
-        if !has_sets.load(Relaxed) {
-            has_sets.store(true, Relaxed);
-        }
         if record_id.is_probe() {
             delivered.handle.state.on_probe_outcome(SinkProbeOutcome::StoppedBeforeSink);
             return acker.ack();

@@ -63,7 +63,7 @@ impl Acker {
         self.delivered.leave_call();
         let DeliveredRecord { attempts, is_redelivery, is_shuffled, delivered_at, history, stage, .. } =
             *self.delivered;
-        let rank = self.rank();
+        let (rank, unchecked) = (self.rank(), self.delivered.unchecked.clone());
         let split = if let Some(split) = self.split_record().cloned() {
             split.update_stages(|outcomes| outcomes.stages.add(stage, parts));
             self.delivered.mark_settled();
@@ -78,6 +78,7 @@ impl Acker {
             delivered.is_shuffled = is_shuffled;
             delivered.delivered_at = delivered_at;
             delivered.history = history;
+            delivered.unchecked.clone_from(&unchecked);
             delivered.stage = stage;
             delivered.probe.clone_from(&split.whole.probe);
             delivered.verdict.clone_from(&split.whole.verdict);

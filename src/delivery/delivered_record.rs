@@ -19,8 +19,10 @@ use crate::{
         max_age::TooOld,
         position_sink::PositionSink,
         redelivery::{MAX_REDELIVERY_DELAY, NackReason},
+        timing::CHECK_ANSWER_POLL_INTERVAL,
     },
     delivery::{
+        exemption::Judgement,
         part_outcomes::{FailedPart, PartOutcomes},
         part_stages::PartRank,
         probe::Probe,
@@ -28,8 +30,9 @@ use crate::{
     },
     engine::state::{
         failures::{
-            evidence::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
+            check::UncheckedAttempts,
             nack::{Disposition, Nack, decide},
+            successes::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
         },
         progress::{
             settlement::SettlementNotifier,
@@ -50,6 +53,9 @@ use crate::{
 pub(super) struct DeliveredRecord {
     pub(super) handle: ShardHandle,
     pub(super) attempts: u32,
+    pub(super) unchecked: Option<UncheckedAttempts>,
+    /// The failure of the last attempt, until it is known whether that was an outage (B3).
+    pub(super) undecided: Option<Box<(Nack, NackReason)>>,
     /// Whether the record was delivered before, even if no handler received it.
     pub(super) is_redelivery: bool,
     /// The record as Kinesis returned it, kept for a redelivery.
@@ -70,15 +76,14 @@ pub(super) struct DeliveredRecord {
     /// The hash of the key by which `group_by` has batched the delivery.
     pub(super) group: Option<u32>,
     pub(super) stage: ResequenceStage,
-    /// The breaker's tick when the subscription delivered the record. A retry in place keeps this value, because it
-    /// does not pass through the upstream steps again.
+    /// The breaker's tick when the current attempt began: at the delivery, or at a retry in place.
     pub(super) delivered_at: FailureTick,
     /// The call in which a step most recently passed ownership of this delivery to a user function. Set only for a
     /// whole record, and cleared once the record has passed that step.
     pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
-    /// Set if the record is acknowledged already, and is delivered again only to test a function.
+    /// Set if the record is acknowledged already, and is delivered again only to test the program (A18).
     pub(super) probe: Option<Arc<Probe>>,
     /// Notifies `buffer_by_key` of the record's outcome.
     pub(super) settlement: Option<SettlementNotifier>,
@@ -149,6 +154,8 @@ impl DeliveredRecord {
             delivered_at: handle.state.context.breaker.current_tick(),
             handle,
             attempts,
+            unchecked: None,
+            undecided: None,
             is_redelivery: false,
             record,
             owning_call: None,
@@ -214,14 +221,13 @@ impl DeliveredRecord {
     /// Marks this delivery as settled, but does not settle the record in its shard.
     ///
     /// A part is removed from its record's open parts. If a whole record has failed before, its recovery is reported to
-    /// the breaker and the watchdog. A keyed step that tracks the outcome is notified.
+    /// the watchdog. A keyed step that tracks the outcome is notified.
     #[inline]
     pub(super) fn mark_settled(&mut self) {
         self.settled = true;
         if let DeliveryUnit::Part(split, _) = &self.record {
             split.update_stages(|parts| parts.stages.remove(self.stage));
-        } else if let Some(history) = self.history {
-            self.handle.state.context.breaker.on_record_recovered(history);
+        } else if self.history.is_some() {
             self.report_recovery();
         }
         if let Some(settlement) = self.settlement.take() {
@@ -246,22 +252,11 @@ impl DeliveredRecord {
         }
     }
 
-    /// Updates the record's failure history with any successes that the breaker has seen since the record failed. Call
-    /// this when the next attempt starts. The history is the breaker's evidence of whether the record or the sink is at
-    /// fault.
-    pub(super) fn refresh_history(&mut self) {
-        let breaker = &self.handle.state.context.breaker;
-        breaker.refresh_history(&mut self.history);
-        if let DeliveryUnit::Part(split, _) = &self.record {
-            breaker.refresh_history(&mut lock(&split.outcomes).history);
-        }
-    }
-
     /// Records that `step` is passing ownership of the delivery to its user function, so that the circuit breaker
     /// attributes a later ack or nack by that function to `step`.
     ///
-    /// Does nothing for a part. Downstream code may treat the parts of a record differently, so only a whole record is
-    /// evidence that the function works.
+    /// Does nothing for a part. Downstream code may treat the parts of a record differently, so only a whole record
+    /// counts as a success of the function.
     #[inline]
     pub(super) fn enter_call(&mut self, step: StepId) {
         if let DeliveryUnit::Whole(_) = self.record {
@@ -337,8 +332,9 @@ impl DeliveredRecord {
     ) -> Disposition {
         if self.probe.is_some() {
             self.handle.state.on_probe_outcome(SinkProbeOutcome::Failed);
-            if let Some(symptom) = nack.symptom() {
-                self.handle.state.context.breaker.on_probe_failure(function, symptom);
+            // A probe is not redelivered, so its key must not wait for that.
+            if let Some(settlement) = self.settlement.take() {
+                settlement.mark_settled();
             }
             self.forward_nack(nack, Disposition::Stale, reason, false);
             return Disposition::Stale;
@@ -346,7 +342,10 @@ impl DeliveredRecord {
         if let DeliveryUnit::Part(split, _) = &self.record {
             split.report_last_written(location != RetryLocation::Subscription);
         }
-        if let Nack::NeverReachedHandler | Nack::TooOld(_) | Nack::Retry(Some(_)) = nack {
+        self.refund_outage_attempts();
+        // A step that gives up an undecided attempt must not give up its record.
+        let is_undecided = self.undecided.take().is_some();
+        if is_undecided || matches!(nack, Nack::NeverReachedHandler | Nack::TooOld(_) | Nack::Retry(Some(_))) {
             self.attempts = self.attempts.saturating_sub(1);
         }
         let mut decided = decide(nack, self.attempts, self.handle.settings());
@@ -364,19 +363,33 @@ impl DeliveredRecord {
             self.report_to_watchdog(nack, decided, &reason, location);
             return blocked;
         }
-        let mut effective_nack = nack;
-        if let Some(delay) = self.check_exemption(function, (nack, decided), &reason, location) {
-            self.attempts = self.attempts.saturating_sub(1);
-            effective_nack = Nack::Retry(Some(delay));
-            decided = Disposition::Redeliver(delay);
-        }
-        self.report_to_watchdog(nack, decided, &reason, location);
-        let in_place = self.in_place_disposition(effective_nack, decided, location);
+        let (effective_nack, effective) = match self.judge(function, (nack, decided), &reason, location) {
+            Judgement::Stands => (nack, decided),
+            Judgement::Exempt(delay) => {
+                self.attempts = self.attempts.saturating_sub(1);
+                (Nack::Retry(Some(delay)), Disposition::Redeliver(delay))
+            }
+            Judgement::Undecided => {
+                self.undecided = Some(Box::new((nack, reason.clone())));
+                (Nack::Retry(Some(CHECK_ANSWER_POLL_INTERVAL)), Disposition::Redeliver(CHECK_ANSWER_POLL_INTERVAL))
+            }
+        };
+        self.report_to_watchdog(nack, effective, &reason, location);
+        let in_place = self.in_place_disposition(effective_nack, effective, location);
         let is_retried_alone = in_place.is_some() && matches!(self.record, DeliveryUnit::Part(..));
         OpenVerdict::on_nacked(&mut self.verdict, nack, &reason, is_retried_alone);
-        if let Some(in_place) = in_place {
-            return in_place;
+        match in_place {
+            Some(in_place) => in_place,
+            None if self.undecided.is_some() => {
+                self.await_check_in_task(nack, decided);
+                decided
+            }
+            None => self.give_back(effective_nack, effective, reason),
         }
+    }
+
+    /// Forwards a nack whose disposition is final, and returns what happens to the record.
+    pub(super) fn give_back(&mut self, nack: Nack, decided: Disposition, reason: NackReason) -> Disposition {
         // A rejected record releases its key immediately, without waiting for the dead letter. The exception is a sink
         // in which the user stores positions: the next record's position must not pass the rejected record. A part
         // without attempts does so too, because the dead letter is written only after the parts behind it.
@@ -384,7 +397,7 @@ impl DeliveredRecord {
         let is_exhausted_part =
             self.part_id().is_some() && nack.symptom().is_some() && decided == Disposition::DeadLetter;
         let settlement = self.settlement.take_if(|_| (nack == Nack::Reject || is_exhausted_part) && is_passable);
-        let disposition = self.forward_nack(effective_nack, decided, reason, false);
+        let disposition = self.forward_nack(nack, decided, reason, false);
         if let Some(settlement) = settlement.filter(|_| disposition.is_local()) {
             settlement.mark_settled();
         }
@@ -450,6 +463,7 @@ impl DeliveredRecord {
         is_mostly_written: bool,
     ) -> Disposition {
         self.settled = true;
+        let unchecked = self.unchecked.take();
         let Self {
             handle: ShardHandle { state: shard, record_id, .. },
             attempts,
@@ -462,7 +476,11 @@ impl DeliveredRecord {
         } = self;
         let settlement = settlement.take().inspect(SettlementNotifier::mark_nacked);
         if let DeliveryUnit::Part(split, _) = record {
-            split.on_part_failed(*stage, FailedPart { attempts: *attempts, nack, decided, reason }, settlement);
+            split.on_part_failed(
+                *stage,
+                FailedPart { attempts: *attempts, unchecked, nack, decided, reason },
+                settlement,
+            );
             return if shard.assignment(record_id.generation()).allows_delivery() {
                 decided
             } else {
@@ -480,6 +498,7 @@ impl DeliveredRecord {
             _counted: shard.returned_bytes.track(&record),
             record,
             attempts: *attempts,
+            unchecked,
             history: *history,
             has_failed_alone: *has_failed_alone,
             is_rejected: nack == Nack::Reject,
@@ -530,7 +549,7 @@ impl SplitRecord {
     }
 
     /// Tells the shard that the last written part is its newest ack, although the record is not acknowledged. Otherwise
-    /// a probe of an earlier record could overwrite that part (B3).
+    /// a probe of an earlier record could overwrite that part (A18).
     ///
     /// The record then serves as the probe itself, which needs `split_each` to select the part, or a step that sees the
     /// success of each part (`is_in_step`).
@@ -601,7 +620,7 @@ impl Drop for SplitRecord {
         let whole = &mut self.whole;
         whole.history = outcomes.history;
         SettlementNotifier::adopt_parts(&mut whole.settlement, outcomes.settlements);
-        let Some(FailedPart { attempts, nack, mut decided, reason }) = outcomes.worst_failure else {
+        let Some(FailedPart { attempts, unchecked, nack, mut decided, reason }) = outcomes.worst_failure else {
             return if outcomes.has_dropped_part { whole.settle_dropped() } else { whole.settle(outcomes.written > 0) };
         };
         // A counted attempt outranks a postponement, but must not bring the postponed part back early.
@@ -609,6 +628,7 @@ impl Drop for SplitRecord {
             *delay = requested.min(MAX_REDELIVERY_DELAY).max(*delay);
         }
         whole.attempts = attempts;
+        whole.unchecked = unchecked;
         whole.forward_nack(nack, decided, reason, outcomes.written > outcomes.failed);
     }
 }

@@ -1,245 +1,233 @@
-//! Decides whether a failed attempt counts, and gets evidence for a record whose attempt does not (B2, B3).
+//! Decides whether a failed attempt counts, and holds a last attempt until the sink's check has answered (B2, B3).
+//!
+//! **An earlier attempt does not wait for the answer,** which would delay every retry by up to a second. It is charged
+//! at once, and refunded if the check fails.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::select;
 
 use crate::{
     config::{
-        position_sink::PositionSink,
-        redelivery::NackReason,
-        timing::{MAX_OUTAGE_BACKOFF, REPEAT_PROBE_INTERVAL},
+        redelivery::{NackReason, missing_sink_check},
+        timing::MAX_OUTAGE_BACKOFF,
     },
-    delivery::delivered_record::{DeliveredRecord, DeliveryUnit, RetryLocation},
+    delivery::{
+        delivered_record::{DeliveredRecord, DeliveryUnit, FailureScope, RetryLocation},
+        step::OpenReadGuard,
+    },
     engine::state::{
         failures::{
-            breaker::{AttemptExemption, FailedAttempt},
-            evidence::{FailureHistory, UserFunction},
-            evidence_wait::{EvidenceSource, ProbeTarget},
-            nack::{Disposition, Nack},
+            breaker::{AttemptVerdict, FailedAttempt},
+            check::UncheckedAttempts,
+            nack::{Disposition, Nack, decide},
             streak::FailureSymptom,
+            successes::UserFunction,
         },
         progress::{assignment::Assignment, stage::ResequenceStage},
     },
     util::mutex::lock,
 };
 
-/// The place of a failure in the pipeline, which decides whether a probe may be sent to it.
-#[derive(Clone, Copy, Debug)]
-struct FailureSite {
-    /// The number of resequencers before the function, and the last stage that any record has reached.
-    stage: ResequenceStage,
-    last_stage: ResequenceStage,
-    /// Whether the function belongs to a step that retries in place, which drops the probe after its call.
-    is_retried_in_step: bool,
-    /// Whether the user's code owns the delivery, and settles it by hand.
-    is_manual: bool,
-    is_panic: bool,
-}
-
-impl FailureSite {
-    /// Returns whether a probe is certain to be dropped before it could count twice. `stores_positions` describes the
-    /// sink, and `has_sets` is `true` if the pipeline has filled an `AckSet`.
-    fn allows_probe(self, stores_positions: bool, has_sets: bool) -> bool {
-        let has_fold_or_sink = self.last_stage == ResequenceStage::SINK;
-        if self.is_retried_in_step {
-            true
-        } else if stores_positions {
-            // A panic may come from a function of the fold or the batches, which drop the probe after that call.
-            self.stage < self.last_stage || self.is_panic && has_fold_or_sink
-        } else {
-            // The user adds a record to a file or a window before the library sees it in an `AckSet`.
-            !has_sets || has_fold_or_sink || !self.is_manual && !self.is_panic
-        }
-    }
+/// What becomes of a nack.
+pub(super) enum Judgement {
+    /// The nack takes its usual course.
+    Stands,
+    /// The attempt does not count, and the next one follows after this delay.
+    Exempt(Duration),
+    /// The record is given up unless the failure turns out to be an outage.
+    Undecided,
 }
 
 impl DeliveredRecord {
-    /// Reports a failure to the circuit breaker, and checks whether the attempt is exempt because the sink may be at
-    /// fault. An exempt attempt does not count towards `max_attempts`, so that an outage does not turn good records
-    /// into dead letters.
-    ///
-    /// Returns the delay before the next attempt if this attempt is exempt. Returns `None` if the attempt counts, or if
-    /// the nack is not a failed attempt.
-    pub(super) fn check_exemption(
+    /// Reports a failed attempt to the circuit breaker, and decides whether it counts towards `max_attempts`.
+    pub(super) fn judge(
         &mut self,
         function: UserFunction,
         (nack, decided): (Nack, Disposition),
         reason: &NackReason,
         location: RetryLocation,
-    ) -> Option<Duration> {
+    ) -> Judgement {
         // A postponement says nothing about the sink.
-        let symptom = nack.symptom().filter(|_| nack.requested_delay().is_none())?;
-        let retries = &self.handle.settings().retries;
-        let (backoff, has_attempt_limit) = (retries.backoff(self.attempts), retries.has_attempt_limit());
+        let Some(symptom) = nack.symptom().filter(|_| nack.requested_delay().is_none()) else {
+            return Judgement::Stands;
+        };
+        let backoff = self.handle.settings().retries.backoff(self.attempts).min(MAX_OUTAGE_BACKOFF);
         // Failures of a revoked shard are not reported to the breaker. Its dead letters may still be written though, so
         // exempt the failure, which could be caused by an outage.
         if self.handle.assignment() == Assignment::Revoked {
-            return Some(backoff);
+            return Judgement::Exempt(backoff);
         }
-        let attempt = FailedAttempt {
+        let verdict = self.report_to_breaker(function, symptom, reason, location);
+        self.handle.state.context.warn_if_sink_fails();
+        if nack == Nack::Unavailable {
+            self.handle.state.on_unavailable(function, reason);
+        }
+        match verdict {
+            AttemptVerdict::Exempt(until_probe) => Judgement::Exempt(backoff.max(until_probe)),
+            // No answer could save the record any more.
+            _ if matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()) => Judgement::Stands,
+            AttemptVerdict::CountsIfCheckPasses(answer) => {
+                let earlier = self.unchecked.take().filter(|earlier| earlier.answer.get() != Some(&true));
+                self.unchecked = Some(UncheckedAttempts { count: 1 + earlier.map_or(0, |it| it.count), answer });
+                if decided.is_retry() { Judgement::Stands } else { Judgement::Undecided }
+            }
+            AttemptVerdict::Counts if decided.is_retry() || !self.handle.settings().retries.lacks_sink_check() => {
+                Judgement::Stands
+            }
+            AttemptVerdict::Counts => self.judge_without_check(function, nack, reason, location, backoff),
+        }
+    }
+
+    /// Judges a last attempt in a subscription that needs no check, because it writes to a built-in sink.
+    fn judge_without_check(
+        &self,
+        function: UserFunction,
+        nack: Nack,
+        reason: &NackReason,
+        location: RetryLocation,
+        backoff: Duration,
+    ) -> Judgement {
+        let is_in_library_call = matches!(function, UserFunction::Step(_)) && self.owning_call.is_none();
+        match location {
+            // A database sink decides by its trials (Z6).
+            RetryLocation::HoldingAdapterInOrder if self.stage == ResequenceStage::SINK => Judgement::Undecided,
+            // A synchronous function, such as a decoder or an encoder, calls no service.
+            RetryLocation::Subscription if nack == Nack::Panicked && is_in_library_call => Judgement::Stands,
+            _ => {
+                // A first drop may be a `?` that ends the program, which the crash search has to count (A18).
+                if self.is_redelivery {
+                    let cause = format!("a step before the sink keeps failing a record with {:?}", reason.redacted());
+                    self.handle.fail(missing_sink_check(cause));
+                }
+                Judgement::Exempt(backoff)
+            }
+        }
+    }
+
+    fn report_to_breaker(
+        &mut self,
+        function: UserFunction,
+        symptom: FailureSymptom,
+        reason: &NackReason,
+        location: RetryLocation,
+    ) -> AttemptVerdict {
+        let (shard, has_attempt_limit) = (&self.handle.state, self.handle.settings().retries.has_attempt_limit());
+        let mut attempt = FailedAttempt {
             // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
-            // still do, because only the pause keeps an outage of all groups from using them up.
+            // still do, because only the pause keeps a limit on the rate from using them up.
             group: self.group.filter(|_| symptom == FailureSymptom::Error && !has_attempt_limit),
             function,
             symptom,
             records: 1,
-            is_inherited_unsettled: self.handle.state.is_inherited_unsettled(self.handle.record_id),
+            is_inherited_unsettled: shard.is_inherited_unsettled(self.handle.record_id),
             sibling_history: None,
-            is_last_attempt: !decided.is_retry(),
-            backoff,
+            is_in_batch: self.failure_scope == FailureScope::Batch,
+            start_tick: self.delivered_at,
         };
-        let (exemption, history) = self.report_to_breaker(attempt, reason, location);
-        let shard = &self.handle.state;
-        shard.context.warn_if_sink_fails();
-        if nack == Nack::Unavailable {
-            shard.on_unavailable(function, reason);
-        }
-        let (AttemptExemption::Outage(delay) | AttemptExemption::NoEvidence(delay)) = exemption?;
-        if exemption == Some(AttemptExemption::NoEvidence(delay)) {
-            // Evidence could no longer save the record, and each of its parts would wait for a probe of its own.
-            if matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()) {
-                return None;
-            }
-            shard.context.warn_of_exempt_last_attempt(&shard.id, &self.record.sequence_number, reason);
-        }
-        match history.filter(|_| has_attempt_limit && self.handle.is_running()) {
-            Some(history) => {
-                let source = self.evidence_source(function, nack, location);
-                self.await_evidence(history, (source, location), reason, delay)
-            }
-            None => Some(delay),
-        }
-    }
-
-    /// Passes a failed attempt to the breaker. Returns its exemption, and the history that it has updated.
-    fn report_to_breaker(
-        &mut self,
-        mut attempt: FailedAttempt,
-        reason: &NackReason,
-        location: RetryLocation,
-    ) -> (Option<AttemptExemption>, Option<FailureHistory>) {
-        let breaker = &self.handle.state.context.breaker;
+        let breaker = &shard.context.breaker;
         let DeliveryUnit::Part(split, _) = &self.record else {
-            return (breaker.on_failure(attempt, &mut self.history, reason), self.history);
+            return breaker.on_failure(attempt, &mut self.history, reason);
         };
         // The parts of a record count as one record towards an outage. Parts that a step retries in place keep separate
         // histories, so that one part's failure does not make another part suspect.
         let mut parts = lock(&split.outcomes);
         if location != RetryLocation::CallingStep {
-            return (breaker.on_failure(attempt, &mut parts.history, reason), parts.history);
+            return breaker.on_failure(attempt, &mut parts.history, reason);
         }
         attempt.sibling_history = parts.last_counted;
-        let exemption = breaker.on_failure(attempt, &mut self.history, reason);
+        let verdict = breaker.on_failure(attempt, &mut self.history, reason);
         parts.last_counted = parts.last_counted.into_iter().chain(self.history).max_by_key(|part| part.last_failure);
-        (exemption, self.history)
+        verdict
     }
 
-    /// Returns whether a step of the library makes later records wait for this one.
-    fn holds_up_later_records(&self, location: RetryLocation) -> bool {
-        self.settlement.is_some()
-            || self.handle.settings().position_sink != PositionSink::None
-            || location == RetryLocation::HoldingAdapterInOrder
-            || self.stage < self.handle.state.context.last_stage()
+    /// Refunds the earlier attempts for which the check has failed meanwhile.
+    pub(super) fn refund_outage_attempts(&mut self) {
+        if let Some(exempt) = self.unchecked.take_if(|unchecked| unchecked.answer.get() == Some(&false)) {
+            self.attempts = self.attempts.saturating_sub(exempt.count).max(1);
+        }
     }
 
-    /// Returns where the evidence for this record's failure in `function` can come from.
-    fn evidence_source(&self, function: UserFunction, nack: Nack, location: RetryLocation) -> EvidenceSource {
-        let (shard, context) = (&self.handle.state, &self.handle.state.context);
-        let position_sink = &context.settings.position_sink;
-        let last_stage = match position_sink {
-            PositionSink::BuiltIn(_) => ResequenceStage::SINK,
-            PositionSink::None | PositionSink::User => context.pipeline.reached_stage(),
+    /// Ends the wait of an undecided last attempt. Unless the check has passed, its attempts are refunded. Returns the
+    /// nack, with what becomes of the record now.
+    pub(super) fn take_undecided(&mut self) -> Option<(Nack, Disposition, NackReason)> {
+        let (nack, reason) = *self.undecided.take()?;
+        if let Some(exempt) = self.unchecked.take().filter(|unchecked| unchecked.answer.get() != Some(&true)) {
+            self.attempts = self.attempts.saturating_sub(exempt.count);
+        }
+        let decided = match decide(nack, self.attempts, self.handle.settings()) {
+            Disposition::Redeliver(backoff) => Disposition::Redeliver(backoff.min(MAX_OUTAGE_BACKOFF)),
+            given_up => given_up,
         };
-        // A step that ends the pipeline moves the records that it holds back to an earlier stage.
-        let is_held = matches!(location, RetryLocation::HoldingAdapter | RetryLocation::HoldingAdapterInOrder);
-        let site = FailureSite {
-            stage: if is_held { last_stage } else { self.stage },
-            last_stage,
-            is_retried_in_step: location == RetryLocation::CallingStep,
-            is_manual: self.owning_call.is_some() || matches!(function, UserFunction::ManuallySettlingCode(_)),
-            is_panic: nack == Nack::Panicked && location == RetryLocation::Subscription,
-        };
-        if !shard.is_blocked_by_failures(self.holds_up_later_records(location) || site.is_manual, self.record.bytes()) {
-            EvidenceSource::NewRecord
-        } else if site.allows_probe(*position_sink != PositionSink::None, context.pipeline.has_sets.load(Relaxed)) {
-            let needs_drain = self.settlement.is_none() && location == RetryLocation::Subscription;
-            EvidenceSource::Probe(shard.id.clone(), ProbeTarget { function, stage: site.stage, needs_drain })
-        } else {
-            EvidenceSource::Nowhere
+        Some((nack, decided, reason))
+    }
+
+    /// Hands an undecided last attempt that no step keeps to a task, which nacks it once the check has answered.
+    pub(super) fn await_check_in_task(&mut self, nack: Nack, decided: Disposition) {
+        let is_wanted = self.handle.state.peek_disposition(self.handle.record_id, nack, decided).is_local();
+        let (context, answer) = (Arc::clone(&self.handle.state.context), self.unchecked.clone().map(|it| it.answer));
+        let waiting = WaitingAttempt::new(self.take());
+        if let Some((runtime, answer)) = context.check_runtime.get().cloned().zip(answer).filter(|_| is_wanted) {
+            runtime.spawn(async move {
+                select! {
+                    biased;
+                    _ = answer.wait() => {}
+                    _ = context.lifecycle.wait_over() => {}
+                }
+                drop(waiting);
+            });
         }
     }
 
-    /// Makes an exempt record wait for evidence from `source`, and ends a job that has waited too long. Returns the
-    /// delay before the next attempt, which is at most `delay`, or `None` if the attempt counts after all.
-    fn await_evidence(
-        &self,
-        history: FailureHistory,
-        (source, location): (EvidenceSource, RetryLocation),
-        reason: &NackReason,
-        delay: Duration,
-    ) -> Option<Duration> {
-        let (shard, context) = (&self.handle.state, &self.handle.state.context);
-        let (settings, is_outage) = (&context.settings, context.breaker.is_open());
-        let is_blocked = source != EvidenceSource::NewRecord;
-        let must_not_probe = source == EvidenceSource::Nowhere;
-        // The sooner an attempt follows a probe, the more the probe says about it.
-        let delay = if is_blocked && !must_not_probe { delay.min(MAX_OUTAGE_BACKOFF) } else { delay };
-        let Some(wait) = context.breaker.await_evidence(history, source) else { return Some(delay) };
-        context.events.wake();
-        if must_not_probe {
-            context.warn_of_missing_probe(&shard.id, "the sink stores positions or fills an `AckSet`");
+    /// Tells the resequencers that this delivery is at `stage`.
+    fn set_stage(&mut self, stage: ResequenceStage) {
+        let (before, shard) = (mem::replace(&mut self.stage, stage), &self.handle.state);
+        if let DeliveryUnit::Part(split, _) = &self.record {
+            split.update_stages(|parts| {
+                parts.stages.remove(before);
+                parts.stages.add(stage, 1);
+            });
+        } else if stage < before {
+            shard.reset_stage(self.handle.record_id, stage, false);
+        } else if stage > before {
+            _ = shard.reach_stage(self.handle.record_id, stage);
         }
-        // A test may have no other record than the one that always fails.
-        let has_test_waited = is_blocked && wait.blocked_for >= settings.patience.min(2 * settings.retries.max_backoff);
-        if settings.is_scripted && wait.lacks_probe && !is_outage && has_test_waited {
-            return None;
-        }
-        // A job first waits for a probe and for slow first attempts, which may succeed.
-        let awaits_calls = !is_outage && !self.holds_up_later_records(location) && shard.has_untried_records();
-        let is_job = settings.stop_at.is_some();
-        let is_stuck = is_job && (wait.has_probe_failed || wait.lacks_probe) && !awaits_calls;
-        let blocked_for = if is_stuck { wait.blocked_for } else { Duration::ZERO };
-        // During an outage, a full step may leave a service's subscription unpolled although its input has not ended.
-        let lasted = if is_outage && !is_job { blocked_for } else { blocked_for.max(wait.unpolled_for) };
-        if lasted >= settings.patience.max(REPEAT_PROBE_INTERVAL) {
-            context.fail_for_lack_of_evidence(&shard.id, lasted, wait.failures, reason);
-        }
-        Some(delay)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// A failed last attempt that waits for the check. Dropping it carries out the nack.
+///
+/// The record stays in flight, so that a drain waits for its dead letter. But it may be retried, so keyed steps and
+/// resequencers already hold later records back.
+struct WaitingAttempt {
+    delivered: DeliveredRecord,
+    stage: ResequenceStage,
+    _open_read: Option<OpenReadGuard>,
+}
 
-    // B3
-    #[test]
-    fn a_probe_is_sent_only_if_it_cannot_count_twice() {
-        let (first, sink) = (ResequenceStage::DELIVERED, ResequenceStage::SINK);
-        let handler = FailureSite {
-            stage: first,
-            last_stage: first,
-            is_retried_in_step: false,
-            is_manual: false,
-            is_panic: false,
-        };
-        let (lookup, manual) =
-            (FailureSite { is_retried_in_step: true, ..handler }, FailureSite { is_manual: true, ..handler });
-        let in_sink = FailureSite { stage: sink, last_stage: sink, ..handler };
-        // The site, whether the sink stores positions, whether the pipeline fills sets, and the answer.
-        let table = [
-            (manual, false, false, true),
-            (manual, false, true, false),
-            (handler, false, true, true),
-            (FailureSite { last_stage: sink, ..manual }, false, true, true),
-            (lookup, true, true, true),
-            (handler, true, false, false),
-            (manual, true, false, false),
-            (FailureSite { last_stage: first.next(), ..manual }, true, false, true),
-            (in_sink, true, false, false),
-            (FailureSite { is_panic: true, ..in_sink }, true, true, true),
-        ];
-        for row @ (site, stores_positions, has_sets, expected) in table {
-            assert_eq!(site.allows_probe(stores_positions, has_sets), expected, "{row:?}");
+impl WaitingAttempt {
+    fn new(mut delivered: DeliveredRecord) -> Self {
+        let stage = delivered.stage;
+        if let Some(settlement) = &delivered.settlement {
+            settlement.mark_nacked();
         }
+        delivered.set_stage(ResequenceStage::DELIVERED);
+        delivered.handle.state.context.pipeline.awaiting_check.fetch_add(1, Relaxed);
+        Self { _open_read: OpenReadGuard::for_shard(&delivered.handle), delivered, stage }
+    }
+}
+
+impl Drop for WaitingAttempt {
+    fn drop(&mut self) {
+        self.delivered.handle.state.context.pipeline.awaiting_check.fetch_sub(1, Relaxed);
+        let Some((nack, decided, reason)) = self.delivered.take_undecided() else { return };
+        if !decided.is_retry() {
+            self.delivered.set_stage(self.stage);
+        }
+        self.delivered.give_back(nack, decided, reason);
     }
 }

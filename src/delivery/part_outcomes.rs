@@ -7,8 +7,9 @@ use crate::{
     delivery::part_stages::{PartRank, PartStages},
     engine::state::{
         failures::{
-            evidence::FailureHistory,
+            check::UncheckedAttempts,
             nack::{Disposition, Nack},
+            successes::FailureHistory,
         },
         progress::settlement::SettlementNotifier,
     },
@@ -19,6 +20,7 @@ pub(super) struct FailedPart {
     /// The part's attempt count. Excludes the last attempt if it does not count, for example because it was exempt or
     /// no handler received the part.
     pub(super) attempts: u32,
+    pub(super) unchecked: Option<UncheckedAttempts>,
     pub(super) nack: Nack,
     /// The disposition that this part's failure implies for the whole record.
     pub(super) decided: Disposition,

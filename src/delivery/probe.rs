@@ -1,45 +1,28 @@
-//! An acknowledged record that is delivered again to test the user's function (B3).
+//! An acknowledged record that is delivered again, to show that a program which keeps ending can work at all (A18).
 //!
 //! **A probe settles nothing.** Its [`RecordId`](crate::engine::state::progress::tracker::RecordId) is never open, so
-//! its outcome reaches only the circuit breaker.
+//! its outcome reaches only the crash search.
 //!
-//! **A probe goes no further than it has to.** A library step drops it once it has passed the function under test, and
-//! so does every fold, `AckSet` and sink that stores positions.
+//! **A probe must not count twice,** so every fold, `AckSet` and sink that stores positions drops it.
 
 use std::sync::Arc;
 
 use crate::{
     config::position_sink::PositionSink,
-    delivery::{delivered_record::DeliveredRecord, record::Delivery},
+    delivery::record::Delivery,
     engine::state::{
-        failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
-        progress::{
-            stage::{ResequenceStage, StepId},
-            tracker::AckFrontier,
-        },
+        progress::{stage::ResequenceStage, tracker::AckFrontier},
         shard::SinkProbeOutcome,
     },
-    types::id::ShardId,
 };
 
 /// What the delivery of a probe and its parts know. The subscription learns from its drop that the probe is over.
 #[derive(Debug)]
 pub(crate) struct Probe {
-    /// The record's own shard. If that has ended, the probe is delivered under the lease of another shard.
-    pub(crate) shard: ShardId,
     /// The ID of the only part that has to be written again, if it is known.
     pub(crate) part: Option<u64>,
-    pub(crate) target: ProbeTarget,
     /// The frontier of the delivering shard when the record was chosen.
     pub(crate) frontier: AckFrontier,
-}
-
-impl DeliveredRecord {
-    /// Returns the ID of the shard in which the record is stored.
-    #[inline]
-    pub(super) fn shard_id(&self) -> &ShardId {
-        self.probe.as_ref().map_or(&self.handle.state.id, |probe| &probe.shard)
-    }
 }
 
 impl<T> Delivery<T> {
@@ -69,17 +52,6 @@ impl<T> Delivery<T> {
     pub(crate) fn stop_probe(self) {
         self.handle().state.on_probe_outcome(SinkProbeOutcome::StoppedBeforeSink);
         self.skip();
-    }
-
-    #[inline]
-    pub(crate) fn is_probe_of(&self, step: StepId) -> bool {
-        self.probe().is_some_and(|probe| probe.target.function == UserFunction::Step(step))
-    }
-
-    /// Returns `true` for a probe whose function is upstream of the last resequencer that it has reached.
-    #[inline]
-    pub(crate) fn is_probe_past_its_target(&self) -> bool {
-        self.probe().is_some_and(|probe| probe.target.stage < self.stage())
     }
 
     /// Returns `true` for a part of a probe other than the one that was written last. Such a part could overwrite a

@@ -25,8 +25,8 @@ use crate::{
         dead_letters::dead_letter::DeadLetter,
         state::{
             failures::{
-                evidence::{FailureHistory, UserFunction},
                 nack::{Disposition, Nack},
+                successes::UserFunction,
             },
             progress::{
                 settlement::{OutcomeWatch, SettlementNotifier, TrackedOutcome},
@@ -47,7 +47,7 @@ use crate::{
         record::{AggregateInfo, Headers, Record, RetainedRecord, system_time},
         sink_position::SinkPosition,
     },
-    util::{escape::escape, mutex::lock, redacted::HiddenPayload},
+    util::{escape::escape, redacted::HiddenPayload},
 };
 
 /// A delivered record, which you are responsible for settling.
@@ -121,7 +121,7 @@ impl Delivery {
     }
 
     pub(crate) fn from_nacked(shard: Arc<Shard>, epoch: u64, nacked: NackedRecord) -> Self {
-        let NackedRecord { record_id, record, attempts, history, has_failed_alone, settlement, .. } = nacked;
+        let NackedRecord { record_id, record, attempts, unchecked, history, has_failed_alone, settlement, .. } = nacked;
         if let Some(settlement) = &settlement {
             settlement.mark_redelivered();
         }
@@ -131,11 +131,12 @@ impl Delivery {
         delivered.history = history;
         delivered.has_failed_alone = has_failed_alone;
         delivered.settlement = settlement;
-        delivered.refresh_history();
+        delivered.unchecked = unchecked;
+        delivered.refund_outage_attempts();
         delivery
     }
 
-    /// Creates the delivery of an acknowledged record that tests a function (B3). It counts as the second attempt.
+    /// Creates the delivery of an acknowledged record that tests the program (A18). It counts as the second attempt.
     pub(crate) fn from_probe(shard: Arc<Shard>, lease: ProbeLease, record: RetainedRecord, probe: Arc<Probe>) -> Self {
         let handle = ShardHandle { state: shard, record_id: lease.record_id, epoch: lease.epoch };
         let mut delivered = RecordBox::new(|| DeliveredRecord::new(handle, DeliveryUnit::Whole(record), 2));
@@ -177,7 +178,7 @@ impl<T> Delivery<T> {
 
     /// Returns the ID of the shard that the record was read from.
     pub fn shard(&self) -> &ShardId {
-        self.acker.delivered.shard_id()
+        &self.acker.delivered.handle.state.id
     }
 
     /// Returns the sequence number, which is the record's position in its shard.
@@ -414,8 +415,8 @@ impl<T> Delivery<T> {
     /// backoff that doubles from 0.1 s to at most 4 s. The outage ends when the function that failed succeeds again.
     /// [`health`](crate::stats::SubscriptionStats::health) shows the reason, truncated to 1,024 bytes.
     ///
-    /// If your handler cannot distinguish an outage from a poison record, nack the record. The library then
-    /// [infers](crate::KinesisStream::max_attempts) an outage when every record fails.
+    /// If your handler cannot distinguish an outage from a poison record, nack the record. The library then asks your
+    /// [`sink_check`](crate::KinesisStream::sink_check).
     ///
     /// ```
     /// # use std::io::ErrorKind;
@@ -552,7 +553,7 @@ impl<T> Delivery<T> {
             headers: acker.delivered.record.headers.clone(),
             partition_key: acker.delivered.record.partition_key().map(Box::from),
             stream: Arc::clone(&acker.delivered.handle.state.context.stream),
-            shard: acker.delivered.shard_id().clone(),
+            shard: acker.delivered.handle.state.id.clone(),
             sequence_number: acker.delivered.record.sequence_number.clone(),
             arrived_at: acker.delivered.record.arrived_at,
             aggregated: acker.delivered.record.aggregated.clone(),
@@ -618,16 +619,6 @@ impl<T> Delivery<T> {
             .delivered
             .history
             .is_some_and(|history| self.handle().state.context.breaker.is_suspected_poison(history))
-    }
-
-    /// Marks the record as probably poison in `step`, so that its failures count as attempts instead of being
-    /// attributed to an outage (B3).
-    pub(crate) fn mark_suspect(&mut self, step: StepId) {
-        let history = Some(FailureHistory::for_poison(step));
-        match self.acker.split_record() {
-            Some(split) => lock(&split.outcomes).history = history,
-            None => self.acker.delivered.history = history,
-        }
     }
 
     #[inline]
@@ -763,6 +754,27 @@ impl<T> Delivery<T> {
         (!self.acker.delivered.settled).then_some((self, delay))
     }
 
+    /// Returns `true` if the last attempt has failed, and it is not decided yet whether that gives the record up (B3).
+    pub(crate) fn is_undecided(&self) -> bool {
+        self.acker.delivered.undecided.is_some()
+    }
+
+    /// Returns `true` while the step has to keep an undecided record, because the sink's check has not answered.
+    pub(crate) fn awaits_check(&self) -> bool {
+        self.is_undecided() && self.acker.delivered.unchecked.as_ref().is_some_and(|it| it.answer.get().is_none())
+    }
+
+    /// Gives up an undecided record whose last attempt counts. Returns any other delivery, for its next attempt.
+    pub(crate) fn give_up_if_exhausted(mut self) -> Option<Self> {
+        let delivered = &mut *self.acker.delivered;
+        let Some((nack, decided, reason)) = delivered.take_undecided().filter(|(_, decided, _)| !decided.is_retry())
+        else {
+            return Some(self);
+        };
+        delivered.give_back(nack, decided, reason);
+        None
+    }
+
     /// Starts the next attempt for a record that has waited in an adapter, and returns the delivery.
     ///
     /// Returns `None` if the record has exceeded `max_age` in the meantime. The record is then nacked, so that the
@@ -770,6 +782,8 @@ impl<T> Delivery<T> {
     pub(crate) fn redeliver_in_place(mut self, now: Instant) -> Option<Self> {
         let delivered = &mut *self.acker.delivered;
         (delivered.attempts, delivered.is_redelivery) = (delivered.attempts.saturating_add(1), true);
+        delivered.delivered_at = delivered.handle.state.context.breaker.current_tick();
+        delivered.refund_outage_attempts();
         if delivered.handle.state.context.check_max_age(delivered.record.arrived_at, now).is_some() {
             self.nack_after(Duration::ZERO);
             return None;
@@ -779,7 +793,6 @@ impl<T> Delivery<T> {
             counts.redeliveries += 1;
         });
         self.acker.delivered.open_verdict();
-        self.acker.delivered.refresh_history();
         Some(self)
     }
 

@@ -6,11 +6,14 @@ use tokio::time::{Duration, Instant};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    config::{redelivery::NackReason, settings::Settings},
+    config::{
+        redelivery::{NackReason, missing_sink_check},
+        settings::Settings,
+    },
     engine::{
         budget::ShardCount,
         state::{
-            failures::{evidence::StepCall, probes::DeliveryFilter},
+            failures::{probes::DeliveryFilter, successes::StepCall},
             progress::{
                 assignment::{Assignment, AssignmentStatus},
                 settlement::RecordKey,
@@ -278,6 +281,17 @@ impl ShardHandle {
         if self.is_running() {
             self.state.context.fail(error);
         }
+    }
+
+    /// Ends the subscription, and returns `true`, if it has no check for a step whose calls can fail. Only that of a
+    /// built-in sink can have started without one (B3).
+    #[inline]
+    pub(crate) fn refuse_without_sink_check(&self) -> bool {
+        let is_refused = self.settings().retries.lacks_sink_check();
+        if is_refused {
+            self.fail(missing_sink_check("the built-in sink cannot judge the failures of `map_retrying` or `handle`"));
+        }
+        is_refused
     }
 
     pub(crate) fn has_failed(&self) -> bool {

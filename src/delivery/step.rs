@@ -67,7 +67,7 @@ pub(crate) use crate::{
     engine::{
         budget::{ShardCount, SharedLimitUsage},
         state::{
-            failures::{evidence::StepCall, nack::Nack, panics::PanicPayload},
+            failures::{nack::Nack, panics::PanicPayload, successes::StepCall},
             progress::{
                 assignment::{Assignment, AssignmentStatus},
                 settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},

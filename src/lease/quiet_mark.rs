@@ -26,7 +26,7 @@
 //! With `remember_acks`, the mark `acks/1` from `state/progress/ack_mark.rs` may replace the whole text.
 //!
 //! `acked/1 NUMBER CHECKPOINT` names the newest acknowledged record if that lies before the checkpoint's own record
-//! (B3). After a `quiet/1`, it omits the checkpoint for lack of room. Version 0.1.10 does not support it, so it joins
+//! (A18). After a `quiet/1`, it omits the checkpoint for lack of room. Version 0.1.10 does not support it, so it joins
 //! no other part, whose loss could cost more than a longer read.
 
 use std::fmt;
@@ -241,7 +241,7 @@ mod tests {
         types::extended_sequence_number::ExtendedSequenceNumber,
     };
 
-    // B3. Rows hold these texts: a change of the first line means that version 1 is no longer read.
+    // A18. Rows hold these texts: a change of the first line means that version 1 is no longer read.
     #[test]
     fn the_newest_ack_is_the_marked_record_or_else_that_of_the_checkpoint() {
         let table = [

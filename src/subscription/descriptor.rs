@@ -12,11 +12,12 @@ use crate::{
         limits::{MAX_READ_RECORDS, check_name, check_range},
         max_age::TooOld,
         position_sink::PositionSink,
-        redelivery::{DeadLetterFormat, MIN_REJECTION_RUN},
+        redelivery::{DeadLetterFormat, MIN_REJECTION_RUN, missing_sink_check},
         settings::{AggregateMode, NewSinkStart, OnDrop, Settings},
+        sink_check::SinkCheck,
         stream_arn::{check_stream, is_arn},
     },
-    error::KinesisError,
+    error::{KinesisError, function::FunctionError},
     position::{
         KinesisPosition,
         resume::{ResumeFrom, SinkClaim},
@@ -44,7 +45,7 @@ const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 /// - Where to stop: [`stop_at_tip`](Self::stop_at_tip), [`stop_at`](Self::stop_at), [`deadline`](Self::deadline),
 ///   [`drain_timeout`](Self::drain_timeout).
 /// - Records that fail: [`on_drop`](Self::on_drop), [`retry_backoff`](Self::retry_backoff),
-///   [`max_attempts`](Self::max_attempts), [`dead_letter`](Self::dead_letter),
+///   [`max_attempts`](Self::max_attempts), [`sink_check`](Self::sink_check), [`dead_letter`](Self::dead_letter),
 ///   [`dead_letter_if_missing`](Self::dead_letter_if_missing), [`dead_letter_format`](Self::dead_letter_format),
 ///   [`dead_letter_with`](Self::dead_letter_with), [`stop_after_rejections`](Self::stop_after_rejections).
 /// - Records that are too old: [`max_age`](Self::max_age), [`too_old`](Self::too_old).
@@ -536,9 +537,10 @@ impl KinesisStream {
     /// With dead letters, the default is 5, and `u32::MAX` lifts that limit. Otherwise there is no limit by default,
     /// because giving up on a record should be your decision.
     ///
-    /// A record can be delivered more often than this, because neither a [postponement](crate::Delivery::nack_after)
-    /// nor a failure during an [outage](#outages) counts as an attempt. [`attempt`](crate::Delivery::attempt) does not
-    /// increase during these repeats.
+    /// A failure during an outage does not count as an attempt, and neither does a
+    /// [postponement](crate::Delivery::nack_after) or an [`overloaded`](crate::HandlerError::overloaded) sink. Every
+    /// other failure does. Your code reports an outage with [`unavailable`](crate::Delivery::unavailable), or through
+    /// its [`sink_check`](Self::sink_check).
     ///
     /// A record has exhausted its attempts once it was nacked this many times, by [`nack`](crate::Delivery::nack) or by
     /// a drop that redelivers. [`reject`](crate::Delivery::reject) exhausts them immediately, even without a limit. The
@@ -558,26 +560,56 @@ impl KinesisStream {
     ///
     /// Only a record that keeps ending the program has its attempts counted in the lease row. With dead letters, it is
     /// set aside after this many, but at least three. See [`CrashLoop`](crate::stats::CrashLoop).
-    ///
-    /// # Outages
-    ///
-    /// An outage of your sink begins when your code reports it with [`unavailable`](crate::Delivery::unavailable), or
-    /// when ten different records fail with no success in between. Only probes are then delivered, at least every 4 s:
-    /// up to 64 failed or new records, in rotation. A successful probe ends the outage. Records that still fail
-    /// afterwards are poison records, and use up their attempts. If attempts are unlimited, all nacks for one key of
-    /// [`group_by`](crate::Batches::group_by) count as one record, so that one key does not pause the others.
-    ///
-    /// A record's last attempt counts only if the same function has succeeded for another record since the previous
-    /// attempt, so an outage of any length makes no dead letter. Until then, the record is retried, and the log and the
-    /// health say what it waits for. On a quiet stream, that is the next good record.
-    ///
-    /// If the failing records keep new ones from coming, as at the end of a shard or at
-    /// [`max_in_flight`](Self::max_in_flight), the newest acknowledged record is delivered again to test the sink. If
-    /// there is no such record, or it fails too, a bounded read ends with [`KinesisError::Lasting`] after
-    /// [`patience`](Self::patience), and any other subscription keeps waiting. [`reject`](crate::Delivery::reject)
-    /// gives a record up without waiting.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.settings.retries.max_attempts = Some(attempts);
+        self
+    }
+
+    /// Sets the function that says whether your sink, or whatever else your program calls, is working. Not set by
+    /// default.
+    ///
+    /// An outage and a run of bad records cause the same errors. So while records fail, the library calls `check`: one
+    /// call at a time, and at most once a second. An error, a panic, or no answer within 5 s is an outage. Delivery
+    /// then pauses, failed records use no attempt, and the log and the health name the error as the cause. If the check
+    /// passes, each failure uses one of the record's [`max_attempts`](Self::max_attempts). No record is given up before
+    /// a check that began after its last attempt has passed.
+    ///
+    /// ```
+    /// # use kinesis_stream::KinesisStream;
+    /// # #[derive(Clone)]
+    /// # struct Pool;
+    /// # impl Pool { async fn execute(&self, _: &str) -> std::io::Result<u64> { Ok(1) } }
+    /// # let pool = Pool;
+    /// let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").sink_check(move || {
+    ///     let pool = pool.clone();
+    ///     async move { pool.execute("SELECT 1").await }
+    /// });
+    /// # let _ = quakes;
+    /// ```
+    ///
+    /// The error may be of any type that [`handle`](crate::DeliveryStreamExt::handle) accepts. If your program calls
+    /// several services, check them all. If your handler reports every outage with
+    /// [`unavailable`](crate::HandlerError::unavailable), pass a check that always succeeds.
+    ///
+    /// Ten different records that fail in a row pause delivery too, until the check passes or a record succeeds. If
+    /// attempts are unlimited, all nacks for one key of [`group_by`](crate::Batches::group_by) count as one record.
+    ///
+    /// **With dead letters and limited attempts, `subscribe` fails with [`KinesisError::Invalid`] unless a check is
+    /// set.** To set aside only the records that you reject, set `max_attempts(u32::MAX)` instead. A built-in sink
+    /// such as [`DatabaseSink`](crate::DatabaseSink) knows its own faults, and needs a check only for an earlier step
+    /// that can fail. Without one, such a step ends the subscription with that error: `map_retrying` at its first
+    /// record, and your own nacks before they would make a dead letter.
+    ///
+    /// # Cancel safety
+    ///
+    /// A call's future is dropped after 5 s, or when the subscription has ended.
+    pub fn sink_check<F, Fut, T, E, Kind>(mut self, check: F) -> Self
+    where
+        F: Fn() -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<T, E>> + Send + 'static,
+        E: FunctionError<Kind>,
+    {
+        self.settings.retries.sink_check = Some(SinkCheck::new(check));
         self
     }
 
@@ -594,11 +626,13 @@ impl KinesisStream {
     /// name, or `dead_letter_if_missing` has an encryption or a retention to copy.
     ///
     /// A record exhausts its attempts through [`reject`](crate::Delivery::reject), or by reaching
-    /// [`max_attempts`](Self::max_attempts), which is 5 by default.
+    /// [`max_attempts`](Self::max_attempts), which is 5 by default. A limit needs a [`sink_check`](Self::sink_check),
+    /// so that an outage makes no dead letters.
     ///
     /// ```
     /// # use kinesis_stream::KinesisStream;
-    /// let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead");
+    /// # async fn ping() -> std::io::Result<()> { Ok(()) }
+    /// let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").sink_check(ping);
     /// # let _ = quakes;
     /// ```
     ///
@@ -1098,6 +1132,9 @@ impl KinesisStream {
         check_range("patience", settings.patience, Duration::from_secs(1), max_duration)?;
         self.check_retries(min_duration, max_duration)?;
         settings.max_age.check(settings.retries.has_dead_letters())?;
+        if settings.retries.lacks_sink_check() && !matches!(settings.position_sink, PositionSink::BuiltIn(_)) {
+            return Err(missing_sink_check("records that keep failing become dead letters"));
+        }
         Ok((self.name, self.settings))
     }
 
@@ -1199,6 +1236,7 @@ mod tests {
             (stream().max_attempts(1).dead_letter("s"), "dead_letter", "another stream", "s"),
             (stream().dead_letter("dead").dead_letter_if_missing(0), "dead_letter_if_missing", "1", "0"),
             (stream().dead_letter("dead").dead_letter_with(async |_| Err("no")), "dead_letter", "either", "both"),
+            (stream().dead_letter("dead"), "sink_check", "max_attempts(u32::MAX)", "keep failing"),
             (stream().dead_letter_if_missing(1), "dead_letter_if_missing", "needs dead_letter", "alone"),
             (stream().max_age(milli * 999), "max_age", "1s", "999ms"),
             (stream().max_age(Duration::MAX), "max_age", "31536000s", "18446744073709551615"),
@@ -1228,8 +1266,8 @@ mod tests {
     #[test]
     fn the_defaults_are_within_their_limits() {
         assert!(KinesisStream::from("quakes").into_validated().is_ok());
-        assert!(KinesisStream::from("quakes").max_attempts(1).dead_letter("quakes-dead").into_validated().is_ok());
-        assert!(KinesisStream::from("quakes").dead_letter("quakes-dead").into_validated().is_ok());
+        assert!(KinesisStream::from("quakes").max_attempts(1).into_validated().is_ok());
+        assert!(KinesisStream::from("quakes").dead_letter("dead").max_attempts(u32::MAX).into_validated().is_ok());
     }
 
     // L12
@@ -1245,7 +1283,7 @@ mod tests {
             (KinesisStream::from("s").dead_letter("dead"), Some(5)),
         ];
         for (stream, expected) in table {
-            let (_, settings) = stream.into_validated().unwrap();
+            let (_, settings) = stream.sink_check(async || anyhow::Ok(())).into_validated().unwrap();
             assert_eq!(settings.retries.max_attempts, expected, "{settings:?}");
         }
     }

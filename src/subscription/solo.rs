@@ -1,48 +1,27 @@
-//! Delivers a record alone: after the records in flight have had their outcomes, and before any other record (B3).
+//! Delivers a last attempt alone: after the records in flight have had their outcomes, and before any other (A7).
 //!
-//! A probe needs that so as not to overwrite a newer record. It also must not fail because it shares a chunk with a
-//! poison record, and neither must a last attempt. The items of a chunk can be of any type, so no step can keep these
-//! records apart.
+//! The record then cannot fail because it shares a chunk with a poison record. The items of a chunk can be of any type,
+//! so no step can keep these records apart.
 //!
 //! **Both waits are limited,** because a combinator may hold a record until later ones come.
 
 use std::{
     mem,
-    sync::{Arc, Weak},
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use tokio::time::Instant;
 
 use crate::{
     config::timing::SOLO_WAIT_LIMIT,
-    delivery::{probe::Probe, step::next_recheck},
+    delivery::step::next_recheck,
     engine::state::{
+        context::SubscriptionContext,
         progress::tracker::RecordId,
         queues::events::NackedRecord,
         shard::{Shard, Shards},
     },
-    subscription::prober::ReadyProbe,
 };
-
-pub(super) enum SoloRecord {
-    Probe(ReadyProbe),
-    LastAttempt(Arc<Shard>, NackedRecord),
-}
-
-/// Tells whether a record that was delivered alone is still in the pipeline.
-enum Delivered {
-    Probe(Weak<Probe>),
-    LastAttempt(Arc<Shard>, RecordId),
-}
-
-impl Delivered {
-    fn is_in_flight(&self) -> bool {
-        match self {
-            Self::Probe(probe) => probe.strong_count() > 0,
-            Self::LastAttempt(shard, record_id) => shard.is_in_flight(*record_id),
-        }
-    }
-}
 
 #[derive(Default)]
 enum SoloState {
@@ -50,11 +29,11 @@ enum SoloState {
     Idle,
     /// The record waits. The number of records in flight has been `in_flight` since the given time.
     Draining {
-        record: Box<SoloRecord>,
+        record: Box<NackedRecord>,
         in_flight: usize,
         since: Instant,
     },
-    AwaitingOutcome(Delivered, Instant),
+    AwaitingOutcome(Arc<Shard>, RecordId, Instant),
     /// New records have their turn until this time, so that a run of slow last attempts does not starve them.
     Resting(Instant),
 }
@@ -66,7 +45,7 @@ pub(super) enum SoloStep {
     HoldUntil(Instant),
     /// Deliver only new records, and ask again at this time.
     DeliverNewUntil(Instant),
-    Deliver(Box<SoloRecord>),
+    Deliver(Box<NackedRecord>),
 }
 
 #[derive(Default)]
@@ -76,7 +55,7 @@ pub(super) struct Solo {
     /// wait for that many.
     stuck: usize,
     /// The last record that has had no outcome in time.
-    overdue: Option<Delivered>,
+    overdue: Option<(Arc<Shard>, RecordId)>,
 }
 
 impl Solo {
@@ -87,46 +66,44 @@ impl Solo {
 
     /// Returns whether the pipeline settles a record that comes alone. It does not if it waits for a full chunk.
     pub(super) fn is_effective(&mut self) -> bool {
-        self.overdue.take_if(|overdue| !overdue.is_in_flight());
+        self.overdue.take_if(|(shard, record_id)| !shard.is_in_flight(*record_id));
         self.overdue.is_none()
     }
 
     /// Makes `record` the next one to be delivered. Call this only while no other record is [active](Self::is_active).
-    pub(super) fn start(&mut self, record: SoloRecord, now: Instant) {
+    pub(super) fn start(&mut self, record: NackedRecord, now: Instant) {
         self.state = SoloState::Draining { record: Box::new(record), in_flight: usize::MAX, since: now };
     }
 
-    pub(super) fn next_step(&mut self, shards: &Shards, now: Instant) -> SoloStep {
+    pub(super) fn next_step(&mut self, context: &SubscriptionContext, shards: &Shards, now: Instant) -> SoloStep {
+        let count_in_pipeline = || {
+            let in_flight: usize = shards.all().iter().map(|shard| shard.open_in_flight_count()).sum();
+            in_flight.saturating_sub(context.pipeline.awaiting_check.load(Relaxed))
+        };
         match mem::take(&mut self.state) {
             SoloState::Draining { record, in_flight: before, since } => {
-                let in_flight = shards.all().iter().map(|shard| shard.open_in_flight_count()).sum();
+                let in_flight = count_in_pipeline();
                 let since = if in_flight == before { since } else { now };
-                let needs_drain = !matches!(&*record, SoloRecord::Probe(ready) if !ready.probe.target.needs_drain);
-                if needs_drain && in_flight > self.stuck && now - since < SOLO_WAIT_LIMIT {
+                if in_flight > self.stuck && now - since < SOLO_WAIT_LIMIT {
                     self.state = SoloState::Draining { record, in_flight, since };
                     return SoloStep::HoldUntil(next_recheck(since, now));
                 }
-                self.stuck = if needs_drain { in_flight } else { self.stuck };
-                let delivered = match &*record {
-                    SoloRecord::Probe(ready) => Delivered::Probe(Arc::downgrade(&ready.probe)),
-                    SoloRecord::LastAttempt(shard, nacked) => {
-                        Delivered::LastAttempt(Arc::clone(shard), nacked.record_id)
-                    }
-                };
-                self.state = SoloState::AwaitingOutcome(delivered, now);
+                self.stuck = in_flight;
+                if let Some(shard) = shards.get(&record.shard) {
+                    self.state = SoloState::AwaitingOutcome(shard, record.record_id, now);
+                }
                 SoloStep::Deliver(record)
             }
-            SoloState::AwaitingOutcome(delivered, since) => {
-                if delivered.is_in_flight() && now - since < SOLO_WAIT_LIMIT {
-                    self.state = SoloState::AwaitingOutcome(delivered, since);
-                    return SoloStep::HoldUntil(next_recheck(since, now));
-                }
-                let is_last_attempt = matches!(delivered, Delivered::LastAttempt(..));
-                self.overdue = Some(delivered).filter(Delivered::is_in_flight);
-                if is_last_attempt && self.overdue.is_none() {
+            SoloState::AwaitingOutcome(shard, record_id, since) => {
+                if !shard.is_in_flight(record_id) || count_in_pipeline() == 0 {
                     self.state = SoloState::Resting(now + (now - since));
+                } else if now - since < SOLO_WAIT_LIMIT {
+                    self.state = SoloState::AwaitingOutcome(shard, record_id, since);
+                    return SoloStep::HoldUntil(next_recheck(since, now));
+                } else {
+                    self.overdue = Some((shard, record_id));
                 }
-                self.next_step(shards, now)
+                self.next_step(context, shards, now)
             }
             SoloState::Resting(until) if now < until => {
                 self.state = SoloState::Resting(until);

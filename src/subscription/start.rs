@@ -25,6 +25,7 @@ use crate::{
         },
         dead_letters,
         reading::consumer,
+        sink_check,
         state::{context::SubscriptionContext, job::JobStart, shard::Shards, watchdog},
     },
     error::{
@@ -106,6 +107,7 @@ pub(crate) async fn start_with(
     let coordinator = coordinator::start(Arc::clone(&context), Arc::clone(&shards), planned, (opened, seeks), ready);
     renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
     dead_letters::start(&context, &shards, encrypted_from);
+    sink_check::start(&context);
     watchdog::start(&context, &shards);
     #[cfg(feature = "metrics")]
     telemetry::start(&context, &shards);

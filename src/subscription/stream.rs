@@ -24,7 +24,7 @@ use crate::{
         reading::read_ahead::PageStream,
         state::{
             context::SubscriptionContext,
-            failures::{evidence::UserFunction, nack::Nack, probes::DeliveryFilter},
+            failures::{nack::Nack, probes::DeliveryFilter, successes::UserFunction},
             job::RangeProgress,
             lifecycle::CloseCause,
             progress::stage::ResequenceStage,
@@ -44,10 +44,9 @@ use crate::{
         final_settle_wait::{Allowance, FinalSettleWait, ReadEndAction},
         merge::{Item, Merge},
         pause::Pauser,
-        prober::Prober,
         read_control::ReadControl,
         seek::Seeker,
-        solo::{Solo, SoloRecord, SoloStep},
+        solo::{Solo, SoloStep},
         stats_handle::StatsHandle,
         suspects::Suspects,
     },
@@ -98,7 +97,6 @@ pub struct Subscription {
     has_redelivered: bool,
     /// Whether a fatal error or the outcome of a job was yielded, so that only the end can follow.
     has_failed: bool,
-    prober: Prober,
     solo: Solo,
     suspects: Suspects,
     coop: CoopYield,
@@ -128,7 +126,6 @@ impl Subscription {
             timer: Timer::default(),
             has_redelivered: false,
             has_failed: false,
-            prober: Prober::default(),
             solo: Solo::default(),
             suspects: Suspects::default(),
             coop: CoopYield::default(),
@@ -211,7 +208,7 @@ impl Subscription {
         // Ignore a hold-back request while closing: only an error and the end remain to be yielded, and a full step
         // needs both.
         if poll_scope::poll_held_back(cx) && self.context.lifecycle.is_running() {
-            return self.poll_held_back(cx);
+            return Poll::Pending;
         }
         loop {
             let reading = self.read_clock();
@@ -232,10 +229,10 @@ impl Subscription {
                 return item;
             }
             let is_exclusive = self.suspects.is_exclusive();
-            let filter = match (self.solo.is_active() && !is_exclusive).then(|| self.solo.next_step(&self.shards, now))
+            let filter = match (self.solo.is_active() && !is_exclusive)
+                .then(|| self.solo.next_step(&self.context, &self.shards, now))
             {
                 None if is_exclusive => DeliveryFilter { allows_redeliveries: false, ..DeliveryFilter::ALL },
-                None | Some(SoloStep::DeliverAsUsual) if self.poll_prober(now, cx) => continue,
                 None | Some(SoloStep::DeliverAsUsual) => self.context.delivery_filter(now),
                 Some(SoloStep::HoldUntil(at)) => DeliveryFilter::none_until(at),
                 Some(SoloStep::DeliverNewUntil(at)) => self.context.delivery_filter(now).only_new_until(at),
@@ -335,57 +332,25 @@ impl Subscription {
         if self.confirms_drops() { self.context.pipeline.due_drops.next_due() } else { None }
     }
 
-    /// Lets the prober serve a request for a probe (B3). Returns `true` if a probe has become the next record.
-    #[inline]
-    fn poll_prober(&mut self, now: Instant, cx: &mut Context<'_>) -> bool {
-        if !self.context.breaker.awaits_success() && !self.prober.is_active() {
-            return false;
-        }
-        let Some(probe) = self.prober.poll_probe(&self.context, &self.shards, now, cx) else { return false };
-        self.solo.start(SoloRecord::Probe(probe), now);
-        true
-    }
-
-    /// Yields nothing to a full step, except for a probe, since the retries of failing records may keep it full
-    /// forever.
-    fn poll_held_back(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
-        if !self.context.breaker.awaits_success() || self.suspects.is_exclusive() {
-            return Poll::Pending;
-        }
-        let now = Instant::now();
-        loop {
-            match self.solo.next_step(&self.shards, now) {
-                SoloStep::DeliverAsUsual if self.poll_prober(now, cx) => {}
-                SoloStep::Deliver(record) => return self.deliver_alone(*record, now),
-                _ => return Poll::Pending,
-            }
-        }
-    }
-
-    /// Yields a record whose turn has come. Returns `Pending` if it is not wanted any more.
+    /// Yields a last attempt whose turn has come. Returns `Pending` if it is not wanted any more.
     #[cold]
-    fn deliver_alone(&mut self, record: SoloRecord, now: Instant) -> Poll<Option<Item>> {
-        let item = match record {
-            _ if !self.context.lifecycle.is_running() => None,
-            SoloRecord::Probe(probe) => probe.into_delivery(now).map(Ok),
-            SoloRecord::LastAttempt(_, nacked) => self.redeliver(Redelivery::Retry(nacked), now),
-        };
-        let Some(item) = item else { return Poll::Pending };
+    fn deliver_alone(&mut self, record: NackedRecord, now: Instant) -> Poll<Option<Item>> {
+        let item = self.context.lifecycle.is_running().then(|| self.redeliver(Redelivery::Retry(record), now));
+        let Some(item) = item.flatten() else { return Poll::Pending };
         let item = Poll::Ready(Some(item));
-        self.on_yield(&item, DeliveryFilter::ALL);
+        self.on_yield(&item, self.context.delivery_filter(now));
         item
     }
 
     /// Returns whether the next attempt of a record is its last, and could fail only because the user's code nacks a
-    /// whole chunk. Behind a resequencer or a keyed step, a record cannot travel alone.
+    /// whole batch. Behind a resequencer or a keyed step, a record cannot travel alone.
     fn needs_solo(&mut self, nacked: &NackedRecord) -> bool {
         let context = &self.context;
-        let Some(history) = nacked.history else { return false };
+        let Some(history) = nacked.history.filter(|history| history.has_failed_in_batch) else { return false };
         context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
             && matches!(history.function, UserFunction::ManuallySettlingCode(_))
             && context.last_stage() == ResequenceStage::DELIVERED
             && nacked.settlement.is_none()
-            && context.breaker.needs_isolation(history)
             && self.solo.is_effective()
     }
 
@@ -518,8 +483,7 @@ impl Subscription {
                     if self.context.settings.yields_loss_last() => {}
                 SubscriptionEvent::Error(error) => return Poll::Ready(Some(Err(error))),
                 SubscriptionEvent::Redelivery(Redelivery::Retry(nacked)) if self.needs_solo(&nacked) => {
-                    let Some(shard) = self.shards.get(&nacked.shard) else { continue };
-                    self.solo.start(SoloRecord::LastAttempt(shard, nacked), now);
+                    self.solo.start(nacked, now);
                     return Poll::Pending;
                 }
                 SubscriptionEvent::Redelivery(redelivery) => {
@@ -530,7 +494,7 @@ impl Subscription {
                 }
                 SubscriptionEvent::End => {
                     self.merge.clear();
-                    (self.prober, self.solo, self.suspects) = Default::default();
+                    (self.solo, self.suspects) = Default::default();
                     return Poll::Ready(None);
                 }
             }

@@ -1,8 +1,12 @@
 //! Gives each suspect of a crash loop a turn in which no other record is out (A18).
 //!
-//! **An end of the program counts against the suspect only after another record has succeeded.** If none has lately,
-//! the turn begins with a probe (B3). A probe that stops before the sink shows only that the earlier steps work. So the
-//! suspect then first runs as a probe too, and only that run can use an attempt.
+//! **An end of the program counts against the suspect only if the sink's check passes, and another record has
+//! succeeded.** The check cannot show that a new deploy works. If no record has succeeded lately, the turn begins with
+//! a probe. A probe that stops before the sink shows only that the earlier steps work. So the suspect then first runs
+//! as a probe too, and only that run can use an attempt.
+//!
+//! **An outage ends all searches,** because it explains why the program has ended, and a search would slow down the
+//! recovery.
 //!
 //! **The turns advance only while the subscription is polled.** A wait that ends therefore shows that the program has
 //! gone on.
@@ -32,8 +36,7 @@ use crate::{
         reading::reread::read_record,
         state::{
             context::SubscriptionContext,
-            failures::{evidence::UserFunction, evidence_wait::ProbeTarget},
-            progress::{stage::ResequenceStage, tracker::AckedRecord},
+            progress::tracker::AckedRecord,
             shard::{Shard, Shards, SinkProbeOutcome, Suspect, TurnStep},
         },
     },
@@ -135,6 +138,14 @@ struct SuspectTurns {
 
 impl SuspectTurns {
     async fn run(mut self) {
+        // In an outage, the first record may end the program before the check has answered.
+        if self.context.settings.retries.sink_check.is_some() {
+            self.context.pipeline.stop_all_shards();
+            self.passes_sink_check().await;
+            self.check();
+            self.context.pipeline.set_turn(None);
+            self.shards.all().iter().for_each(|shard| shard.wake());
+        }
         let mut since = Instant::now();
         while self.check() {
             if self.next_suspect().is_some()
@@ -152,9 +163,16 @@ impl SuspectTurns {
         tracing::info!(%stream, %consumer, "the search for a record that ends the program is over");
     }
 
+    async fn passes_sink_check(&self) -> bool {
+        self.context.settings.retries.sink_check.is_none() || *self.context.breaker.request_check().wait().await
+    }
+
     /// Advances the searches, and notes new successes. Returns whether any shard is still searching.
     fn check(&mut self) -> bool {
         let (shards, now) = (self.shards.all(), Instant::now());
+        if self.context.breaker.is_down() {
+            shards.iter().for_each(|shard| shard.clear_crash_search());
+        }
         let successes = shards.iter().map(|shard| shard.successes()).sum();
         if self.successes.replace(successes).is_some_and(|before| before < successes) {
             self.succeeded_at = Some(now);
@@ -229,6 +247,11 @@ impl SuspectTurns {
 
     /// Sends the probes that the `suspect` needs. Returns whether an end during its delivery uses an attempt.
     async fn gather_evidence(&mut self, shard: &Arc<Shard>, suspect: &Suspect) -> Result<bool, TimedOut> {
+        // Asking for each of the many other suspects would take a second each, and they can use only one attempt.
+        if suspect.is_known && !self.passes_sink_check().await {
+            self.check();
+            return Ok(false);
+        }
         let mut has_evidence = self.succeeded_at.is_some_and(|at| at.elapsed() < MAX_EVIDENCE_AGE);
         let mut has_passed_steps = false;
         while !(has_evidence || has_passed_steps) || self.records_before() < suspect.min_records_before {
@@ -288,9 +311,7 @@ impl SuspectTurns {
         shard.on_turn_step(step);
         self.wait_until(|_| shard.is_crash_mark_stored()).await?;
         let Some(lease) = origin.probe_lease(Instant::now()) else { return Ok(SinkProbeOutcome::None) };
-        let stage = ResequenceStage::SINK;
-        let target = ProbeTarget { function: UserFunction::ManuallySettlingCode(stage), stage, needs_drain: true };
-        let probe = Arc::new(Probe { shard: origin.id.clone(), part: acked.part, target, frontier: lease.frontier });
+        let probe = Arc::new(Probe { part: acked.part, frontier: lease.frontier });
         let sent = Arc::downgrade(&probe);
         origin.take_probe_outcome();
         lock(&self.requests).probes_sent += 1;

@@ -39,9 +39,8 @@ impl TestSubscription {
     /// after the last. It always polls, even if the stream has [`fan_out`](KinesisStream::fan_out). Dead-letter streams
     /// need not exist: [`Verdicts::dead_letters`] returns the dead letters that were written.
     ///
-    /// Because the subscription ends, it counts as a bounded read. If its last records keep failing, the newest
-    /// acknowledged record is [delivered again](KinesisStream::max_attempts). If none was acknowledged, fewer than ten
-    /// failing records are given up after 2 min, so that a test needs no other record than the one that fails.
+    /// Because the subscription ends, it counts as a bounded read. As in production, dead letters with limited attempts
+    /// need a [`sink_check`](KinesisStream::sink_check), and the subscription does not end while that fails.
     pub fn stream(self, stream: impl Into<KinesisStream>) -> Self {
         Self { stream: stream.into(), ..self }
     }

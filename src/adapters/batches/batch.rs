@@ -57,7 +57,7 @@ pub struct Batch<T = Bytes> {
     lacks_position: AtomicBool,
     /// Set once the user has accessed the deliveries.
     was_read: AtomicBool,
-    /// Whether this is a trial batch, which only tests that a built-in sink works (B3). The sink must roll its write
+    /// Whether this is a trial batch, which only tests that a built-in sink works (Z6). The sink must roll its write
     /// back.
     pub(crate) is_trial: bool,
 }

@@ -110,8 +110,8 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     /// Sets how long one call may take. There is no limit by default. A call that exceeds the timeout is cancelled, and
     /// counts as a failed attempt.
     ///
-    /// The service may be hanging for all records, so timeouts can indicate an
-    /// [outage](crate::KinesisStream::max_attempts), like any other failures.
+    /// The service may be hanging for all records, so a timeout uses no attempt while the
+    /// [`sink_check`](crate::KinesisStream::sink_check) fails, like any other failure.
     ///
     /// ```
     /// use std::time::Duration;

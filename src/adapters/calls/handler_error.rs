@@ -5,9 +5,11 @@
 
 use std::{cell::Cell, error::Error, fmt, iter, time::Duration};
 
-use crate::{config::redelivery::NackReason, delivery::step::Nack, error::chain::ErrorChain};
-
-type BoxedCause = Box<dyn Error + Send + Sync>;
+use crate::{
+    config::redelivery::NackReason,
+    delivery::step::Nack,
+    error::{chain::ErrorChain, function::BoxedCause},
+};
 
 /// An error with which your function rejects its record, or reports an outage or overload. Any other error uses an
 /// attempt.
@@ -218,29 +220,6 @@ impl Error for ClassifiedError {
     }
 }
 
-/// An error type that a user function may return. `Kind` is inferred, and only distinguishes the two implementations,
-/// which would otherwise conflict.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be the error of this function",
-    note = "return a `std::error::Error + Send + Sync`, an `anyhow::Error`, a `Box<dyn Error>` or a `String`"
-)]
-pub trait FunctionError<Kind> {
-    /// Converts the error into a trait object, keeping its source chain.
-    fn into_error(self) -> Box<dyn Error>;
-}
-
-impl<X: Into<BoxedCause>> FunctionError<BoxedCause> for X {
-    fn into_error(self) -> Box<dyn Error> {
-        self.into()
-    }
-}
-
-impl FunctionError<()> for Box<dyn Error> {
-    fn into_error(self) -> Self {
-        self
-    }
-}
-
 /// Classifies an error by the [`HandlerError`] in its source chain or `anyhow` context. Any other error is an ordinary
 /// failed attempt. Also returns the text of the whole chain as the nack reason.
 pub(crate) fn classify_error(error: &(dyn Error + 'static)) -> (FailureClass, NackReason) {
@@ -290,6 +269,7 @@ mod tests {
     use anyhow::anyhow;
 
     use super::*;
+    use crate::error::function::FunctionError;
 
     #[derive(Debug, thiserror::Error)]
     enum Own {

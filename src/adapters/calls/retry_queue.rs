@@ -15,7 +15,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     adapters::concurrent::waiting::BusyQueue,
-    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
+    config::timing::{ASSIGNMENT_RECHECK_INTERVAL, CHECK_ANSWER_POLL_INTERVAL},
     delivery::{
         Delivery,
         step::{Assignment, BufferedDelivery, SavedAttempts},
@@ -57,10 +57,11 @@ impl<T> QueuedRetry<T> {
     }
 
     /// Ends a failed delivery's wait in the retry queue. Returns the delivery for its next attempt if `can_retry` is
-    /// set and the record has not exceeded `max_age`. Otherwise nacks the delivery, which keeps the attempts that it
-    /// has used.
+    /// set and the record has exceeded neither `max_attempts` nor `max_age`. Otherwise nacks the delivery, which keeps
+    /// the attempts that it has used.
     fn resolve(mut self, can_retry: bool, now: Instant) -> DueRetry<T> {
-        match self.held.delivery.take().and_then(|delivery| delivery.redeliver_in_place(now)) {
+        let delivery = self.held.delivery.take().and_then(Delivery::give_up_if_exhausted);
+        match delivery.and_then(|delivery| delivery.redeliver_in_place(now)) {
             Some(delivery) if can_retry => return DueRetry::Restart(delivery, self.saved_attempts, self.queue),
             Some(delivery) => delivery.nack_unseen(),
             None => {}
@@ -150,10 +151,14 @@ impl<T> RetryQueue<T> {
             let first = self.waiting.first_entry().filter(|first| has_slot && first.key().0 <= now)?;
             let ((_, seq), retry) = first.remove_entry();
             let can_retry = retry.can_retry();
-            let delivery = retry.held.delivery.as_ref().filter(|_| can_retry && self.is_failing);
-            match delivery.map(|delivery| delivery.handle().try_admit_retry(now)) {
-                Some(Err(next_probe)) => _ = self.waiting.insert((next_probe, seq), retry),
-                Some(Ok(())) | None => return Some(retry.resolve(can_retry, now)),
+            let admission = match retry.held.delivery.as_ref().filter(|_| can_retry) {
+                Some(delivery) if delivery.awaits_check() => Err(now + CHECK_ANSWER_POLL_INTERVAL),
+                Some(delivery) if self.is_failing && !delivery.is_undecided() => delivery.handle().try_admit_retry(now),
+                _ => Ok(()),
+            };
+            match admission {
+                Err(at) => _ = self.waiting.insert((at, seq), retry),
+                Ok(()) => return Some(retry.resolve(can_retry, now)),
             }
         }
     }

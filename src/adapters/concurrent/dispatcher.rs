@@ -5,7 +5,6 @@ use std::task::{Context, Poll, ready};
 use super::{
     FinishedOutput, MakeFuture,
     key_order::{KeyOrder, SplitPartsState},
-    probed_keys::ProbedKeys,
     running::RunningFutures,
     slot_queue::ItemKind,
     slots::{ShardIndex, Slots},
@@ -23,7 +22,6 @@ use crate::delivery::{
 pub(in crate::adapters) struct Dispatcher<T, Fut> {
     pub(super) running: RunningFutures<Fut, Occupied>,
     pub(in crate::adapters) keys: KeyOrder<T>,
-    probed: ProbedKeys<T>,
     pub(super) slots: Slots<SlotWaiter<T>>,
     frontiers: StartFrontiers,
 }
@@ -45,13 +43,7 @@ pub(super) struct Occupied {
 
 impl<T, Fut> Dispatcher<T, Fut> {
     pub(super) fn new(keys: KeyOrder<T>, slots: Slots<SlotWaiter<T>>) -> Self {
-        Self {
-            running: RunningFutures::new(),
-            keys,
-            probed: ProbedKeys::new(),
-            slots,
-            frontiers: StartFrontiers::default(),
-        }
+        Self { running: RunningFutures::new(), keys, slots, frontiers: StartFrontiers::default() }
     }
 
     /// Polls for the next future to finish, and releases its slot.
@@ -63,11 +55,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
         let (output, Occupied { queue, shard, .. }) =
             ready!(poll_scope::with_cleared_scope(|| self.running.poll_finished(cx)));
         self.slots.release(shard);
-        if let Some(tracked) = &queue
-            && self.probed.has_waiting_probe(tracked.queue_id)
-        {
-            self.resume_probed_key(tracked.queue_id);
-        }
         Poll::Ready((output, queue))
     }
 
@@ -75,7 +62,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
     /// source is dropped.
     pub(in crate::adapters) fn nack_waiting(&mut self) {
         self.slots.clear();
-        self.probed = ProbedKeys::new();
         self.keys.queues.take_all().for_each(drop);
         self.keys.resequencer.clear();
     }
@@ -85,7 +71,7 @@ impl<T, Fut> Dispatcher<T, Fut> {
     }
 
     pub(in crate::adapters) fn waiting_count(&self) -> usize {
-        self.keys.queues.len() + self.probed.waiting_count() + self.slots.waiting()
+        self.keys.queues.len() + self.slots.waiting()
     }
 
     /// Returns whether a slot is free for some shard. Always `false` while a downstream step is full.
@@ -130,11 +116,8 @@ impl<T, Fut> Dispatcher<T, Fut> {
             self.slots.record_arrival(delivery.handle(), is_full);
         }
         let queue = match self.keys.assign_queue(&delivery) {
-            Ok(Some(queue)) if delivery.is_probe() => {
-                return self.accept_unqueued(delivery, StartKind::Probe(queue), f);
-            }
             Ok(Some(queue)) => queue,
-            Ok(None) => return self.accept_unqueued(delivery, StartKind::Keyless, f),
+            Ok(None) => return self.accept_unqueued(delivery, f),
             Err(panicked) => return panicked.nack(delivery),
         };
         let shard = delivery.handle().clone();
@@ -150,12 +133,12 @@ impl<T, Fut> Dispatcher<T, Fut> {
     }
 
     /// Starts a delivery that waits in no key queue, or queues it for a slot if it cannot start immediately.
-    fn accept_unqueued(&mut self, delivery: Delivery<T>, start: StartKind, f: &mut impl MakeFuture<T, Fut>) {
+    fn accept_unqueued(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
         let shard = self.slots.register_shard(delivery.handle());
         if self.can_start_immediately(shard) {
-            self.start(shard, delivery, start, f);
+            self.start(shard, delivery, StartKind::Keyless, f);
         } else {
-            self.wait_for_slot(shard, SlotWaiter::new(delivery, start));
+            self.wait_for_slot(shard, SlotWaiter::new(delivery, StartKind::Keyless));
         }
     }
 
@@ -183,8 +166,7 @@ impl<T, Fut> Dispatcher<T, Fut> {
         HeldSlot { shard: self.slots.reacquire(delivery.handle()), queue }
     }
 
-    /// Starts another future for a delivery, in the slot that the delivery already holds. If a probe of its key is
-    /// running, the delivery gives the slot up and waits.
+    /// Starts another future for a delivery, in the slot that the delivery already holds.
     pub(in crate::adapters) fn restart_in_slot(
         &mut self,
         slot: HeldSlot,
@@ -192,10 +174,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
         retry_state: StepRetryState,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        if !delivery.is_probe() && slot.queue.as_ref().is_some_and(|it| self.probed.is_running(it.queue_id)) {
-            self.slots.release(slot.shard);
-            return self.probed.wait(SlotWaiter::new(delivery, StartKind::Retry(Box::new(retry_state), slot.queue)));
-        }
         let open_read = OpenReadGuard::for_shard(delivery.handle());
         let future = f(delivery, Some(Box::new(retry_state)));
         self.running.push(future, Occupied { queue: slot.queue, shard: slot.shard, _open_read: open_read });
@@ -242,21 +220,6 @@ impl<T, Fut> Dispatcher<T, Fut> {
                 self.frontiers.advance_to(delivery.handle().key());
             }
         }
-    }
-
-    /// Queues for a slot whatever has waited for the future of this key to end: a probe, or the deliveries behind one.
-    #[cold]
-    pub(super) fn resume_probed_key(&mut self, queue: u64) {
-        for waiter in self.probed.on_end(queue) {
-            let Some(delivery) = &waiter.buffered.delivery else { continue };
-            let shard = self.slots.register_shard(delivery.handle());
-            self.wait_for_slot(shard, waiter);
-        }
-    }
-
-    #[cold]
-    fn is_running(&self, queue: u64) -> bool {
-        self.running.any_tag(|occupied| occupied.queue.as_ref().is_some_and(|tracked| tracked.queue_id == queue))
     }
 
     /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A
@@ -311,11 +274,11 @@ impl<T, Fut> Dispatcher<T, Fut> {
         }
         let is_admitted =
             is_orphan || admit_start(delivery.handle(), StartPhase::SlotAcquired(&mut self.frontiers, status));
-        if is_admitted && !delivery.is_abandoned_part() {
+        if is_admitted && !delivery.is_abandoned_part() && !delivery.is_outdated_probe() {
             return self.start(shard, delivery, start_kind, f);
         }
         let queue = match start_kind {
-            StartKind::Keyless | StartKind::Probe(_) => None,
+            StartKind::Keyless => None,
             StartKind::InQueue(queue) => Some(delivery.track_outcome(&self.keys.outcome_watch, queue)),
             StartKind::Retry(_, queue) => queue,
         };
@@ -337,22 +300,8 @@ impl<T, Fut> Dispatcher<T, Fut> {
         start: StartKind,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
-        let must_wait = matches!(start, StartKind::Probe(queue) if self.is_running(queue))
-            || start.queue_id().is_some_and(|queue| self.probed.is_running(queue));
-        if must_wait {
-            self.probed.wait(SlotWaiter::new(delivery, start));
-            return self.slots.remove_if_unused(shard);
-        }
         let (busy_queue, retry_state) = match start {
             StartKind::Keyless => (None, None),
-            StartKind::Probe(_) if delivery.is_outdated_probe() => {
-                delivery.nack_unseen();
-                return self.slots.remove_if_unused(shard);
-            }
-            StartKind::Probe(queue) => {
-                self.probed.on_start(queue);
-                (Some(delivery.track_outcome(&self.keys.outcome_watch, queue)), None)
-            }
             StartKind::InQueue(queue) => {
                 self.keys.reorder_detector.record_start(queue, &delivery);
                 (Some(delivery.track_outcome(&self.keys.outcome_watch, queue)), None)

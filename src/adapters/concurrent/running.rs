@@ -100,10 +100,6 @@ impl<Fut, Tag> RunningFutures<Fut, Tag> {
         self.len == 0
     }
 
-    pub(super) fn any_tag(&self, matches: impl Fn(&Tag) -> bool) -> bool {
-        self.cells.iter().filter_map(|cell| cell.running.as_ref()).any(|(_, tag)| matches(tag))
-    }
-
     /// Adds a future. Like `FuturesUnordered::push`, this wakes nothing, so the caller has to poll the set afterwards.
     #[inline]
     pub(super) fn push(&mut self, future: Fut, tag: Tag) {

@@ -51,20 +51,8 @@ pub(super) enum StartKind {
     Keyless,
     /// The delivery's first future. The delivery has made the key queue with this ID busy.
     InQueue(u64),
-    /// The future of a probe, whose key has the queue with this ID. A probe does not wait in that queue.
-    Probe(u64),
     /// A retry, for which the key queue has stayed busy.
     Retry(Box<StepRetryState>, BusyQueue),
-}
-
-impl StartKind {
-    pub(super) fn queue_id(&self) -> Option<u64> {
-        match self {
-            Self::Keyless => None,
-            Self::InQueue(queue) | Self::Probe(queue) => Some(*queue),
-            Self::Retry(_, queue) => queue.as_ref().map(|tracked| tracked.queue_id),
-        }
-    }
 }
 
 /// A delivery that waits only for a slot. Dropping it nacks the delivery.

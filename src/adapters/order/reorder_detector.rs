@@ -28,8 +28,8 @@ impl ReorderDetector {
     /// shard has already started.
     pub(crate) fn record_start<T>(&mut self, key: u64, delivery: &Delivery<T>) {
         // Skip redeliveries that may repeat finished work: parts that succeeded are redelivered with their record, and
-        // a downstream step may have nacked a whole record.
-        if delivery.is_redelivery() && (delivery.is_part() || !self.is_last_step) {
+        // a downstream step may have nacked a whole record. A probe has no place in the order.
+        if delivery.is_redelivery() && (delivery.is_part() || delivery.is_probe() || !self.is_last_step) {
             return;
         }
         let record = delivery.handle().key();

@@ -161,7 +161,6 @@ impl<T> Resequencer<T> {
                     Poll::Ready(Some(Ok(mut delivery))) => {
                         match self.advance_stage(&mut delivery) {
                             Some(arrival) => self.hold(delivery, arrival),
-                            None if delivery.is_probe_past_its_target() => delivery.skip(),
                             None => return Poll::Ready(Some(Ok(OrderedRecord::Single(delivery)))),
                         }
                         continue;

@@ -4,9 +4,10 @@ use std::{collections::BTreeMap, fmt::Display, time::Duration};
 
 use super::trials::{TrialOutcome, TrialStrategy};
 use crate::{
-    adapters::calls::handler_error::{FailureClass, FunctionError, classify_error},
+    adapters::calls::handler_error::{FailureClass, classify_error},
     config::redelivery::NackReason,
     delivery::step::Nack,
+    error::function::FunctionError,
 };
 
 /// The records of a batch that a handler could not process. The handler of [`process`](crate::Batches::process) or

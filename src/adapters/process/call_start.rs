@@ -1,5 +1,4 @@
-//! Records when a handler call started. A success only shows that the handler works if the call started after a
-//! record's failure (B3).
+//! Records when a handler call started. A success ends a pause only if the call started after the failure (B2).
 
 use crate::delivery::{
     Delivery,

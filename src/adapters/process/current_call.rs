@@ -189,7 +189,7 @@ impl<T> CurrentCall<T> {
     }
 }
 
-pub(super) fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {
+fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {
     sub_batch.deliveries.windows(2).all(|pair| pair[0].handle().key() == pair[1].handle().key())
 }
 

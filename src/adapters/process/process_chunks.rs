@@ -24,14 +24,13 @@ use super::{
 use crate::{
     adapters::{
         batches::batch::Batch,
-        calls::handler_error::FunctionError,
         chunks::{TryChunksTimeout, buffer::ChunkBuffer},
     },
     delivery::{
         Delivery,
         step::{StepInput, StepRole},
     },
-    error::KinesisError,
+    error::{KinesisError, function::FunctionError},
     util::{timer::Timer, yielding::YieldPoint},
 };
 

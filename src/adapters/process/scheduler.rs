@@ -45,8 +45,6 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     busy_shards: HashSet<usize>,
     pub(super) running: FuturesUnordered<HandlerCall<T, Fut>>,
     delayed: VecDeque<DelayedBatch<T>>,
-    /// The delayed batches that have lent their shard to a probe (B3).
-    behind_probes: Vec<DelayedBatch<T>>,
     /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
     /// during the backoff.
     refused: OverloadQueue<(usize, SubBatches<T>)>,
@@ -88,7 +86,6 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
             busy_shards: HashSet::new(),
             running: FuturesUnordered::new(),
             delayed: VecDeque::new(),
-            behind_probes: Vec::new(),
             refused: OverloadQueue::new(),
             capacity: SinkCapacity::default(),
             halving_throttle: HalvingThrottle::default(),
@@ -111,7 +108,6 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
     pub(super) fn cancel(&mut self) {
         self.running.clear();
         self.delayed.clear();
-        self.behind_probes.clear();
         self.refused.clear();
         self.retries.clear();
     }
@@ -146,10 +142,8 @@ where
     pub(super) fn start(&mut self, batch: Batch<T>) {
         let Some(first) = batch.deliveries.first() else { return };
         let key = first.handle().key();
-        if first.is_probe() {
-            return self.start_probe(key.shard, batch);
-        }
         if !first.handle().assignment().allows_new_work()
+            || first.is_outdated_probe()
             || self.blocked_shards.get(&key.shard).is_some_and(|failed| failed.shares_generation(&key))
         {
             return drop(Buffered::new(batch));
@@ -177,28 +171,9 @@ where
         self.advance(key.shard, SubBatches::new(batch, self.id, ordered_sink, self.builtin_sink_limits.is_some()));
     }
 
-    /// Returns the index in `delayed` of the shard's batch, if its failed records wait for their next attempt.
-    fn find_retrying(&self, shard: usize) -> Option<usize> {
-        self.delayed.iter().position(|delayed| delayed.shard == shard && delayed.sub_batches.awaits_retry())
-    }
-
-    /// Returns whether the batch that starts with `first` may be taken. A probe may run between the attempts of failed
-    /// records, since it is older than they are.
+    /// Returns whether the batch that starts with `first` may be taken.
     pub(super) fn is_shard_free(&self, first: &Delivery<T>) -> bool {
-        let shard = first.handle().key().shard;
-        !self.busy_shards.contains(&shard) || first.is_probe() && self.find_retrying(shard).is_some()
-    }
-
-    /// Starts the call for a probe, which has a batch of its own. The shard's failed records wait until it has ended.
-    #[cold]
-    fn start_probe(&mut self, shard: usize, probe: Batch<T>) {
-        if probe.deliveries.iter().any(Delivery::is_outdated_probe) {
-            return drop(Buffered::new(probe));
-        }
-        let retrying = self.find_retrying(shard).and_then(|index| self.delayed.remove(index));
-        self.behind_probes.extend(retrying);
-        self.busy_shards.insert(shard);
-        self.advance(shard, SubBatches::new(probe, self.id, None, false));
+        !self.busy_shards.contains(&first.handle().key().shard)
     }
 
     /// Settles the batch's last call, and takes the next step: calls the handler with the next sub-batch, queues the
@@ -246,10 +221,7 @@ where
                 if history == SearchHistory::default() {
                     self.histories.remove(&shard);
                 }
-                match self.behind_probes.iter().position(|delayed| delayed.shard == shard) {
-                    Some(index) => self.delayed.push_back(self.behind_probes.remove(index)),
-                    None => _ = self.busy_shards.remove(&shard),
-                }
+                self.busy_shards.remove(&shard);
             }
             SubBatchStep::BlockShard(record) => {
                 self.blocked_shards.insert(shard, record);

@@ -12,10 +12,6 @@
 //! **A sink that stores positions receives a sub-batch only once all earlier records are settled** (Z4), and its
 //! sub-batches consist of whole records.
 //!
-//! **With `in_order`, no later record can succeed while a record fails,** so each poison record would need a probe,
-//! which a sink that stores positions never gets (B3). [`PoisonSearch`] and [`TrialScheduler`] find other evidence that
-//! the sink works.
-//!
 //! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
 //! records. The caller [removes](SubBatches::filter_queued) the records that must not be passed to the handler.
 
@@ -26,8 +22,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult},
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
-    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, is_one_record, sink_stores_position},
-    halving::PoisonSearch,
+    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, sink_stores_position},
     item_queue::ItemQueue,
     search::{Search, SearchEvent, SearchHistory},
     trials::{TrialOutcome, TrialScheduler, TrialStrategy},
@@ -37,7 +32,10 @@ use crate::{
         batches::batch::Batch,
         calls::{handler_error::FailureClass, timeout_failure},
     },
-    config::{position_sink::PositionSink, redelivery::NackReason, timing::ASSIGNMENT_RECHECK_INTERVAL},
+    config::{
+        redelivery::NackReason,
+        timing::{ASSIGNMENT_RECHECK_INTERVAL, CHECK_ANSWER_POLL_INTERVAL, SINK_CHECK_INTERVAL},
+    },
     delivery::{
         Delivery,
         step::{
@@ -90,7 +88,6 @@ pub(super) struct SubBatches<T> {
     /// Identifies the step as an ordered sink. Set if the batch has to keep its order.
     ordered_sink: Option<SinkId>,
     is_halved: bool,
-    poison_search: PoisonSearch,
     /// Schedules the trials of a built-in sink. `None` for a user's handler, which cannot roll a call back.
     trials: Option<TrialScheduler>,
     /// Since when the next sub-batch has been waiting for earlier records that are held elsewhere.
@@ -129,7 +126,6 @@ impl<T> SubBatches<T> {
             overload: BatchOverload::new(),
             ordered_sink,
             is_halved: false,
-            poison_search: PoisonSearch::default(),
             trials: supports_trials.then(TrialScheduler::default),
             awaiting_earlier_since: None,
             _work_hold: work,
@@ -257,16 +253,34 @@ impl<T> SubBatches<T> {
     /// Starts the backoff of the failed records, and returns its length. Once that has elapsed, the next call of this
     /// method starts their next attempt, and puts them at the front of the queue.
     pub(super) fn advance_retry(&mut self) -> Option<Duration> {
-        let (failed, delay) = self.retry.take()?;
-        if let Some(delay) = delay {
+        let (mut failed, delay) = self.retry.take()?;
+        let awaits_check =
+            || failed.deliveries.iter().any(Delivery::awaits_check).then_some(CHECK_ANSWER_POLL_INTERVAL);
+        if let Some(delay) = delay.or_else(awaits_check).or_else(|| self.spare_after_trials(&mut failed)) {
             (self.retry, self.retry_at) = (Some((failed, None)), Some(Instant::now() + delay));
             return Some(delay);
         }
+        let failed: Batch<T> = failed.into_iter().filter_map(Delivery::give_up_if_exhausted).collect();
         let needs_whole_records = sink_stores_position(&failed);
         let retried = prepare_retry(failed, needs_whole_records).deliveries;
         self.retried_items = Some(retried.len()).filter(|len| *len > 0);
         self.queued.push_front(retried);
         None
+    }
+
+    /// Takes back the last attempt of a record if no check judges it, and the sink has failed its trials too (Z6).
+    /// Returns the backoff in that case.
+    fn spare_after_trials(&self, failed: &mut Batch<T>) -> Option<Duration> {
+        let first = failed.deliveries.first().filter(|first| is_left_to_trials(first) && !first.is_suspect())?;
+        self.trials.as_ref().filter(|trials| trials.have_all_failed())?;
+        let shard = first.handle();
+        // No later record will come that could end the wait of a job.
+        if shard.settings().stop_at.is_some() {
+            shard.on_sink_denied("all later records fail too. If they are bad, reject them, or add `sink_check`");
+        }
+        let backoff = shard.settings().retries.backoff(first.attempt());
+        failed.deliveries.iter_mut().for_each(Delivery::refund_attempt);
+        Some(backoff)
     }
 
     fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
@@ -356,10 +370,6 @@ impl<T> SubBatches<T> {
         let delay = self.overload.on_call_result(acceptance, capacity, &mut history.limit, now);
         if let Some(event) = self.search_event.take() {
             self.search.record(event, history);
-            // All halves have succeeded, so a later failure has another cause.
-            if !self.search.is_active() {
-                self.poison_search = PoisonSearch::default();
-            }
             self.call.record(event, history);
         }
         delay
@@ -474,7 +484,6 @@ impl<T> SubBatches<T> {
                     sub_batch.deliveries.sort_by_key(|row| row.handle().key().shard);
                 }
                 self.is_halved = true;
-                self.poison_search.on_halved();
                 self.search_event = Some(SearchEvent::Halved {
                     sent: sub_batch.len(),
                     has_timed_out: self.call.last_result == CallResultKind::TimedOut,
@@ -514,11 +523,6 @@ impl<T> SubBatches<T> {
         }
         let acceptance = SinkAcceptance::from_outcomes(&sub_batch, &item_outcomes);
         self.search_event = SearchEvent::from_outcomes(&item_outcomes);
-        let gets_no_probe = |first: &Delivery<T>| first.handle().settings().position_sink == PositionSink::User;
-        // The evidence accounts for one record, so it must not give up all records of a call that was not halved.
-        let is_poison = self.detect_poison(&item_outcomes)
-            && is_one_record(&sub_batch)
-            && (self.ordered_sink.is_some() || sub_batch.deliveries.first().is_some_and(gets_no_probe));
         let mut done = Vec::with_capacity(sub_batch.len());
         // The items that get another call here, each with a flag that is true if the item was refused and did not fail.
         let mut to_retry = Vec::new();
@@ -533,7 +537,7 @@ impl<T> SubBatches<T> {
                 }
                 BatchItemOutcome::Overloaded(..) => to_retry.push((delivery, true)),
                 BatchItemOutcome::Failed(nack, reason) => {
-                    if let Some((delivery, item_delay)) = self.nack(delivery, nack, reason, is_poison) {
+                    if let Some((delivery, item_delay)) = self.nack(delivery, nack, reason) {
                         delay = delay.max(Some(item_delay));
                         to_retry.push((delivery, false));
                     }
@@ -554,44 +558,20 @@ impl<T> SubBatches<T> {
         self.requeue(to_retry, delay, acceptance);
     }
 
-    /// Feeds a call's outcomes to the poison search. Returns whether they show that the failed record is poison, which
-    /// counts only with `in_order` or `resume_from`. A call in which items were only refused is ignored. The evidence
-    /// is that a batch failed, an earlier half of it succeeded, and this call then failed, so the sink is not down.
-    fn detect_poison(&mut self, item_outcomes: &[BatchItemOutcome]) -> bool {
-        let has_succeeded = item_outcomes.iter().all(|outcome| *outcome == BatchItemOutcome::Done);
-        if !has_succeeded && !item_outcomes.iter().any(|outcome| matches!(outcome, BatchItemOutcome::Failed(..))) {
-            return false;
-        }
-        self.poison_search.on_call_result(has_succeeded)
-    }
-
     /// Nacks a failed item. Returns the item and its backoff if it stays with this step for its next attempt, and
-    /// `None` if it went back to the subscription. `is_poison` is true if halving has shown that the sink works.
-    fn nack(
-        &mut self,
-        mut delivery: Delivery<T>,
-        nack: Nack,
-        reason: NackReason,
-        is_poison: bool,
-    ) -> Option<(Delivery<T>, Duration)> {
+    /// `None` if it went back to the subscription.
+    fn nack(&mut self, mut delivery: Delivery<T>, nack: Nack, reason: NackReason) -> Option<(Delivery<T>, Duration)> {
         let retry_location = match self.ordered_sink {
             Some(_) => RetryLocation::HoldingAdapterInOrder,
             None if delivery.is_part() => RetryLocation::HoldingAdapter,
             None => RetryLocation::Subscription,
         };
-        let attempt = delivery.attempt();
         delivery.set_failed_alone(self.call.has_failed_alone);
-        let may_be_poison = matches!(nack, Nack::Retry(None) | Nack::Panicked);
-        if is_poison && may_be_poison {
-            delivery.mark_suspect(self.step);
-        }
         let (delivery, delay) = delivery.nack_in_place(self.step, nack, reason, retry_location)?;
-        // The failure used no attempt, because the sink may be down. Request a trial to find out.
-        if may_be_poison
-            && delivery.attempt() < attempt
-            && let Some(trials) = &mut self.trials
-        {
+        if let Some(trials) = self.trials.as_mut().filter(|_| is_left_to_trials(&delivery)) {
             trials.request(Some(TrialStrategy::BackwardFromLast));
+            // The shard's next batch needs some time to arrive.
+            return Some((delivery, SINK_CHECK_INTERVAL));
         }
         Some((delivery, delay))
     }
@@ -646,6 +626,10 @@ impl<T> Drop for SubBatches<T> {
         self.queued = ItemQueue::default();
         self.call.cancel();
     }
+}
+
+fn is_left_to_trials<T>(failed: &Delivery<T>) -> bool {
+    failed.is_undecided() && failed.handle().settings().retries.sink_check.is_none()
 }
 
 /// Starts the next attempt of each failed record, and returns the records to retry.

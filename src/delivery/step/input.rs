@@ -310,17 +310,6 @@ impl StepInput {
         self.contexts().any(|context| context.pipeline.has_overtaken_parts.load(Relaxed))
     }
 
-    /// Returns `true` if the end of the input may be a request to stop, and a function is failing for every record
-    /// (B3).
-    ///
-    /// The caller then treats failures as an outage, so that stopping does not turn good records into dead letters.
-    pub(crate) fn is_stopping_in_outage(&self) -> bool {
-        let must_retry = self.drain_policy.has_known_length && self.role != StepRole::Handle;
-        !must_retry
-            && !self.is_open()
-            && self.contexts_feeding_handle().any(|context| context.breaker.fails_every_record())
-    }
-
     /// Announces to the downstream steps, up to `handle`, that this step's input has ended and that the step still has
     /// this many `items`. The downstream steps then start their drain timeouts, although their own input has not ended
     /// yet.

@@ -137,9 +137,9 @@ impl<T> Delivery<T> {
         self.handle().state.context.check_max_age(self.acker.delivered.record.arrived_at, now).is_some()
     }
 
-    /// Decrements the attempt count of a refused item that is retried together with failed items. The retry increments
-    /// the count again, so the refusal uses no attempt.
+    /// Decrements the attempt count of an item that is retried in place, so that its last call uses no attempt.
     pub(crate) fn refund_attempt(&mut self) {
+        self.acker.delivered.undecided = None;
         self.acker.delivered.attempts = self.attempt().saturating_sub(1);
     }
 }

@@ -4,7 +4,10 @@
 use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::BackoffKind, record::Delivery, step::overload::OverloadBackoff},
-    engine::state::{failures::evidence::FailureHistory, watchdog::failed_records::AttemptFailure},
+    engine::state::{
+        failures::{check::UncheckedAttempts, successes::FailureHistory},
+        watchdog::failed_records::AttemptFailure,
+    },
 };
 
 impl<T> Delivery<T> {
@@ -40,9 +43,10 @@ pub(crate) struct StepRetryState {
 }
 
 /// A delivery's attempt count and failure history from before its first failure in a step.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct SavedAttempts {
     attempts: u32,
+    unchecked: Option<UncheckedAttempts>,
     is_redelivery: bool,
     history: Option<FailureHistory>,
 }
@@ -57,10 +61,15 @@ impl SavedAttempts {
         delivery.acker.detach_from_page();
         let delivered = &mut *delivery.acker.delivered;
         let history = delivered.history.take();
-        Self { attempts: delivered.attempts, is_redelivery: delivered.is_redelivery, history }
+        Self {
+            attempts: delivered.attempts,
+            unchecked: delivered.unchecked.clone(),
+            is_redelivery: delivered.is_redelivery,
+            history,
+        }
     }
 
-    /// Reports the recovery to the watchdog and the breaker, and restores the delivery's saved state. Call this once a
+    /// Reports the recovery to the watchdog, and restores the delivery's saved state. Call this once a
     /// retry has succeeded.
     pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
         if delivery.is_part() {
@@ -69,10 +78,8 @@ impl SavedAttempts {
             delivery.acker.delivered.report_recovery();
         }
         let delivered = &mut *delivery.acker.delivered;
-        if let Some(history) = delivered.history {
-            delivered.handle.state.context.breaker.on_record_recovered(history);
-        }
         (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
+        delivered.unchecked = self.unchecked;
         delivered.history = self.history;
     }
 }

@@ -93,19 +93,14 @@ impl ShardWaitingBytes {
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         let own = self.0.bytes.load(SeqCst);
-        own > 0 && self.is_full_with(own, 0)
-    }
-
-    /// Returns whether the shard is full once another record of `bytes` waits.
-    pub(crate) fn is_full_after(&self, bytes: usize) -> bool {
-        self.is_full_with(self.0.bytes.load(SeqCst), bytes + WAITING_RECORD_OVERHEAD)
+        own > 0 && self.is_full_with(own)
     }
 
     // Kept out of line: `is_full` runs on every delivery and every ack, and most shards have no waiting bytes.
     #[inline(never)]
-    fn is_full_with(&self, own: usize, more: usize) -> bool {
+    fn is_full_with(&self, own: usize) -> bool {
         let all = &*self.0.subscription.0;
-        let usage = SharedLimitUsage { own: own + more, total: all.bytes.load(SeqCst) + more, limit: all.limit };
+        let usage = SharedLimitUsage { own, total: all.bytes.load(SeqCst), limit: all.limit };
         !usage.allows_more(|| all.shards.get()) || usage.total / 2 >= all.limit
     }
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::{runtime::Handle, sync::OnceCell, time::Instant};
 
 use crate::{
     client::kinesis::Service,
@@ -23,7 +23,9 @@ use crate::{
         state::failures::probes::DeliveryFilter,
         state::{
             context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-            failures::{evidence::ObservedSuccess, failing_shard::FailingShardDetector, shared_breaker::SharedBreaker},
+            failures::{
+                failing_shard::FailingShardDetector, shared_breaker::SharedBreaker, successes::ObservedSuccess,
+            },
             job::JobState,
             lifecycle::{CloseCause, Lifecycle},
             pauses::ShardPauses,
@@ -51,14 +53,11 @@ use crate::{
         failure_tracker::FailureTracker,
         metering::CallMeter,
         stall::OutageKind,
-        stats::{ErrorCounts, OngoingFailure},
+        stats::{ErrorCounts, OngoingFailure, SinkFailure},
         warnings::{WarningCause, WarningLimiter, log_failure},
     },
     position::stop::StopPoint,
-    types::{
-        close_report::CloseReport,
-        id::{SequenceNumber, ShardId},
-    },
+    types::{close_report::CloseReport, id::ShardId},
     util::{
         mutex::lock,
         pool_wait::{CallTimedOut, timeout_with_pool_wait},
@@ -115,6 +114,8 @@ pub(crate) struct SubscriptionContext {
     pub(crate) read_health: ReadHealth,
     /// The circuit breaker, which tracks whether the user's sink is available.
     pub(crate) breaker: SharedBreaker,
+    /// The runtime that calls the sink's check, if there is one. A nack may come from any thread.
+    pub(crate) check_runtime: OnceLock<Handle>,
     pub(crate) failing_shard: Mutex<FailingShardDetector>,
     /// Caches `SinkResponses::has_outlived_leases` for all shards: whether a sink without epochs has a position for a
     /// shard that has no checkpoint in the lease store.
@@ -151,6 +152,7 @@ impl SubscriptionContext {
         Arc::new(Self {
             meter: CallMeter::new(&stream, &consumer),
             breaker: SharedBreaker::new(&settings, &owner, &stream),
+            check_runtime: OnceLock::new(),
             failing_shard: Mutex::default(),
             sink_has_progress: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
@@ -350,13 +352,18 @@ impl SubscriptionContext {
     #[cold]
     pub(crate) fn on_sink_success(&self, shard: usize, success: ObservedSuccess) {
         lock(&self.failing_shard).on_success(shard, success);
-        if let Some(elapsed) = self.breaker.on_success(success) {
-            self.warnings.reset_repeats("the sink is unavailable");
-            tracing::info!(
-                stream = %self.stream, consumer = %self.consumer, lasted = ?elapsed, "the sink is available again"
-            );
+        let was_open = self.breaker.is_open();
+        if let Some(lasted) = self.breaker.on_success(success) {
+            self.log_sink_recovery(lasted);
+        }
+        if was_open {
             self.events.wake();
         }
+    }
+
+    pub(crate) fn log_sink_recovery(&self, lasted: Duration) {
+        self.warnings.reset_repeats("the sink is unavailable");
+        tracing::info!(stream = %self.stream, consumer = %self.consumer, ?lasted, "the sink is available again");
     }
 
     /// Returns whether the backlog waiting for the sink is large enough that lagging shards must take turns to catch up
@@ -388,9 +395,10 @@ impl SubscriptionContext {
     /// (B2, B3).
     pub(crate) fn warn_if_sink_fails(&self) {
         // Ignore a very short run of failures: a batch reports its failures before its successes.
-        let lasting_failure =
-            self.breaker.sink_failure(false).filter(|failure| failure.is_paused && failure.lasted >= SAME_CALL_WINDOW);
-        let Some(failure) = lasting_failure else { return };
+        let is_lasting = |failure: &SinkFailure| {
+            failure.outage > Some(OutageKind::AwaitingCheck) && failure.lasted >= SAME_CALL_WINDOW
+        };
+        let Some(failure) = self.breaker.sink_failure(false).filter(is_lasting) else { return };
         if !self.lifecycle.is_running() {
             return;
         }
@@ -405,55 +413,14 @@ impl SubscriptionContext {
         log_failure!(severity, stream = %self.stream, consumer = %self.consumer, reason = ?failure.reason, "{message}");
     }
 
-    /// Warns that a record's last attempt was not counted toward `max_attempts` because the sink may be down, although
-    /// no outage has been detected (B3). The record is retried instead of being given up.
-    pub(crate) fn warn_of_exempt_last_attempt(
-        &self,
-        shard: &ShardId,
-        sequence_number: &SequenceNumber,
-        reason: &NackReason,
-    ) {
-        if !self.lifecycle.is_running() {
-            return;
-        }
-        let message = "a record keeps its last attempt: the sink may be down, so the record is given up only once \
-                    another record succeeds. Reject a record that no attempt can help";
-        let error = reason.redacted();
-        log_failure!(
-            self.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
-            stream = %self.stream, consumer = %self.consumer, %shard, %sequence_number, ?error, "{message}"
-        );
-    }
-
-    /// Warns that failing records block `shard`, and that no probe can be sent because of `cause` (B3).
+    /// Warns that the search for a record that ends the program can send no probe, because of `cause` (A18).
     pub(crate) fn warn_of_missing_probe(&self, shard: &ShardId, cause: &str) {
-        let message = "no acknowledged record can test the sink: failing records block the shard, and are retried \
-                    until a record succeeds. If the sink is down, restore it. If the records are bad, reject them";
+        let message = "no acknowledged record can test the sink: a record that ends the program is set aside only once \
+                    another record succeeds. Fix the program, or skip the record";
         log_failure!(
             self.warnings.severity(WarningCause::for_message(message).with_reason(cause)),
             stream = %self.stream, consumer = %self.consumer, %shard, cause, "{message}"
         );
-    }
-
-    /// Ends a job whose failing records have waited for evidence for `lasted`, and leaves them to its next run (B3).
-    pub(crate) fn fail_for_lack_of_evidence(
-        &self,
-        shard: &ShardId,
-        lasted: Duration,
-        failures: u32,
-        reason: &NackReason,
-    ) {
-        if !self.lifecycle.is_running() {
-            return;
-        }
-        tracing::error!(
-            stream = %self.stream, consumer = %self.consumer, %shard,
-            "no record can show whether the sink works: the failing records are left to the next run. If the sink is \
-             down, restore it, or raise `patience`. If the records are bad, reject them"
-        );
-        let (stream, reason) = (Arc::clone(&self.stream), reason.redacted().into());
-        let source = KinesisError::Sink { stream: Arc::clone(&stream), shard: shard.clone(), failures, reason };
-        self.fail(KinesisError::Lasting { stream, lasted, source: Arc::new(source) });
     }
 
     /// Warns that a step or a sink is cancelling its running calls because the drain timed out (L9).

@@ -18,7 +18,7 @@
 //! - `ack_set_side`: the methods for `AckSet`s.
 //! - `ack_set_retries`: the backoff after a failed `AckSet`, and the detection of a lasting failure.
 //! - `inherited_acks`: the methods for `remember_acks`.
-//! - `probe_side`: the methods for delivering an acknowledged record again, as a probe.
+//! - `probe_side`: the methods for delivering a probe or a last attempt alone.
 //! - `crash_side`: the methods for the search for a record that ends the program.
 //! - `probe_outcome`: how far the probe of that search has come.
 //! - `sink_side`: a sink's claims and position updates.

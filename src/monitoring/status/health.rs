@@ -400,7 +400,7 @@ mod tests {
             awaited_for: Duration::ZERO,
             failure: None,
         };
-        StallAssessment { record, stalled_for: time, action: StallAction::None, outage: None, awaits_evidence: false }
+        StallAssessment { record, stalled_for: time, action: StallAction::None, outage: None }
     }
 
     fn failing(lasted: u64, needs_person: bool) -> OngoingFailure {

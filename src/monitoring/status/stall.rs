@@ -28,9 +28,11 @@ const BATCH_FAILURE_ADVICE: &str = "The record fails with its whole batch, so th
 /// The reason why the circuit breaker is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OutageKind {
-    /// A handler has reported that the sink is unavailable (B2).
+    /// Many records have failed in a row, and the sink's check has yet to answer (B3).
+    AwaitingCheck,
+    /// A handler or the check has reported that the sink is unavailable (B2, B3).
     Declared,
-    /// Many records have failed in a row (B3). This suggests an outage, but also happens if all of the records are bad.
+    /// Many records have failed in a row, and no check can say whether the sink is down or the records are bad.
     Inferred,
 }
 
@@ -144,8 +146,6 @@ pub(crate) struct StallContext {
     pub(crate) is_delivery_stopped: bool,
     /// Set while the circuit breaker is open. During an outage, a failure does not indicate a bad record.
     pub(crate) outage: Option<OutageKind>,
-    /// Whether records keep their last attempt until another record succeeds (B3).
-    pub(crate) awaits_evidence: bool,
     /// The holder to report for a record that is in the user's code: [`HeldBy::UserCode`], or [`HeldBy::HungCall`] if
     /// the calls appear to hang.
     pub(crate) user_code_holder: HeldBy,
@@ -180,7 +180,6 @@ pub(crate) struct StallAssessment {
     pub(crate) stalled_for: Duration,
     pub(crate) action: StallAction,
     pub(crate) outage: Option<OutageKind>,
-    pub(crate) awaits_evidence: bool,
 }
 
 /// Computes how long `record` has stalled its shard, and whether the watchdog should log a warning or end the
@@ -196,7 +195,7 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
         // `STALL_LIMIT` when the record has been refused for `OVERLOAD_STALL_LIMIT`.
         let stalled_for = (record.idle_for + STALL_LIMIT).saturating_sub(OVERLOAD_STALL_LIMIT);
         let action = if stalled_for >= STALL_LIMIT { StallAction::WarnStalled } else { StallAction::None };
-        return StallAssessment { record, stalled_for, action, outage: None, awaits_evidence: false };
+        return StallAssessment { record, stalled_for, action, outage: None };
     }
     let may_be_in_set = matches!(record.holder, HeldBy::Fold | HeldBy::AckSet | HeldBy::NextLease);
     let intended_wait = if may_be_in_set { context.batch_wait + context.fold_wait } else { context.batch_wait };
@@ -227,7 +226,7 @@ pub(crate) fn assess(record: WatchedRecord, context: &StallContext) -> StallAsse
     } else {
         StallAction::None
     };
-    StallAssessment { record, stalled_for, action, outage: context.outage, awaits_evidence: context.awaits_evidence }
+    StallAssessment { record, stalled_for, action, outage: context.outage }
 }
 
 impl StallAssessment {
@@ -293,11 +292,6 @@ impl fmt::Display for StallAssessment {
             f.write_str("the record is retried until the outage of the sink ends. Restore the sink")
         } else if self.keeps_failing() && self.record.failure.as_ref().is_some_and(|failure| failure.is_postponed) {
             f.write_str("the record keeps being postponed with `nack_after`, and holds back the checkpoint meanwhile")
-        } else if self.keeps_failing() && self.awaits_evidence && !is_in_batch {
-            write!(
-                f,
-                "the record keeps failing, and is retried until another record succeeds. {INFERRED_OUTAGE_ADVICE}"
-            )
         } else if self.keeps_failing() && is_in_batch {
             write!(f, "the record keeps failing. Fix the cause that the error names. {BATCH_FAILURE_ADVICE}")
         } else if self.keeps_failing() {
@@ -320,7 +314,6 @@ mod tests {
     };
 
     const PLAIN: StallContext = StallContext {
-        awaits_evidence: false,
         is_exactly_once: false,
         is_delivery_stopped: false,
         outage: None,

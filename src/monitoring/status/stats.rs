@@ -188,36 +188,31 @@ pub struct OngoingFailure {
 
 /// An ongoing failure of your sink. `Display` describes it in one line.
 ///
-/// No record has succeeded since a handler declared its sink [unavailable](crate::Delivery::unavailable), or ten
-/// different records have failed in a row. A single record that fails its last attempt is enough too.
+/// The [check](crate::KinesisStream::sink_check) fails, no record has succeeded since a handler declared its sink
+/// [unavailable](crate::Delivery::unavailable), or ten different records have failed in a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct SinkFailure {
-    /// The reason that the handler gave for the last failure.
+    /// The error of the check if that fails, and otherwise the reason that the handler gave for the last failure.
     pub reason: String,
     /// The time since the first failure.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialized::seconds"))]
     pub lasted: Duration,
-    /// Whether delivery is paused, so that only probes are delivered. Otherwise the failures use up the records'
-    /// attempts: see [`max_attempts`](crate::KinesisStream::max_attempts).
+    /// Whether delivery is paused, so that only probes are delivered.
     pub is_paused: bool,
     /// The reason why delivery is paused, if it is.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) outage: Option<OutageKind>,
-    /// Whether records keep their last attempt until another record succeeds.
-    #[cfg_attr(feature = "serde", serde(skip))]
-    pub(crate) awaits_evidence: bool,
 }
 
 impl fmt::Display for SinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let summary = if self.is_paused { "paused, the sink has been unavailable" } else { "every record has failed" };
+        let is_outage = self.is_paused && self.outage != Some(OutageKind::AwaitingCheck);
+        let summary = if is_outage { "paused, the sink has been unavailable" } else { "every record has failed" };
         write!(f, "{summary} for {} s: {:?}", self.lasted.as_secs(), self.reason)?;
         if self.outage == Some(OutageKind::Inferred) {
             write!(f, ". {INFERRED_OUTAGE_ADVICE}")?;
-        } else if self.awaits_evidence && !self.is_paused {
-            write!(f, ". The records are retried until another record succeeds. {INFERRED_OUTAGE_ADVICE}")?;
         }
         Ok(())
     }

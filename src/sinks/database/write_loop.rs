@@ -52,7 +52,7 @@ pub(crate) struct BatchWrite<T> {
     pub(crate) position: SinkPosition,
     /// The last position that was committed in this generation of the shard.
     pub(crate) committed: Option<SinkPosition>,
-    /// Whether to roll back after writing the rows. A trial only tests whether the user's function works (B3).
+    /// Whether to roll back after writing the rows. A trial only tests whether the user's function works (Z6).
     pub(crate) is_trial: bool,
 }
 

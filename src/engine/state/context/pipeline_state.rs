@@ -11,12 +11,9 @@ use tokio_util::task::TaskTracker;
 use crate::{
     config::timing::{DROP_CONFIRMATION_DELAY, MAX_CHUNK_PROBE_RECORDS, MAX_PROBE_RECORDS},
     engine::state::{
-        lifecycle::input_end::InputEnd,
-        progress::{stage::ResequenceStage, tracker::AckedRecord},
-        queues::due_drops::DueDrops,
+        lifecycle::input_end::InputEnd, progress::stage::ResequenceStage, queues::due_drops::DueDrops,
         waiting_shards::WaitingShards,
     },
-    types::id::ShardId,
     util::mutex::lock,
 };
 
@@ -52,10 +49,8 @@ pub(crate) struct PipelineState {
     /// Whether the pipeline contains a step that collects chunks.
     pub(crate) has_chunks: AtomicBool,
     pub(crate) has_split_each: AtomicBool,
-    /// Whether any record has been inserted into an `AckSet`, by a fold or by the user.
-    pub(crate) has_sets: AtomicBool,
-    /// The newest acknowledged record of the shard that has most recently ended here with such a record.
-    pub(crate) last_ack_of_ended_shard: Mutex<Option<(ShardId, AckedRecord)>>,
+    /// The number of failed last attempts that count as in flight while they wait for the sink's check.
+    pub(crate) awaiting_check: AtomicUsize,
     /// Whether an error has overtaken parts that `split_each` was holding back.
     pub(crate) has_overtaken_parts: AtomicBool,
     /// Whether the last record went into a batch and the stream will be polled again immediately, with no user code in
@@ -85,6 +80,11 @@ impl PipelineState {
     /// Lets only the shard with this serial number deliver new records, or all shards for `None`.
     pub(crate) fn set_turn(&self, shard: Option<usize>) {
         self.turn.store(shard.map_or(0, |serial| serial + 1), Ordering::SeqCst);
+    }
+
+    /// Lets no shard deliver new records until the next [`set_turn`](Self::set_turn).
+    pub(crate) fn stop_all_shards(&self) {
+        self.turn.store(usize::MAX, Ordering::SeqCst);
     }
 
     #[inline]

@@ -2,11 +2,11 @@
 //! callers pass the time in.
 //!
 //! Failures from a single shard prove nothing by themselves, because the probes of a real outage may all come from one
-//! shard. So the function must also have succeeded for another shard, as defined in [`evidence`](super::evidence).
+//! shard. So the function must also have succeeded for another shard, as defined in [`successes`](super::successes).
 
 use tokio::time::{Duration, Instant};
 
-use crate::engine::state::failures::evidence::{FailureTick, ObservedSuccess, UserFunction};
+use crate::engine::state::failures::successes::{FailureTick, ObservedSuccess, UserFunction};
 
 /// How long the shard must keep failing before it is reported.
 const MIN_DURATION: Duration = Duration::from_secs(10);

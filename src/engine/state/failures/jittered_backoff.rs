@@ -2,8 +2,7 @@
 //! in.
 //!
 //! **Without jitter, records that failed together are retried together,** and overload their sink again. Even so,
-//! delays are not jittered if `max_attempts` is set, because they then determine the longest outage that a record
-//! survives.
+//! delays are not jittered if `max_attempts` is set, because they then determine how long a record is tried.
 //!
 //! **Records that never succeed are synchronized again, and retried in rounds.** Otherwise some redelivery would always
 //! be due soon, and a program that exits once its stream is idle would never exit.

@@ -41,7 +41,7 @@ fn panic_action(retries: &RetrySettings, panics_for_every_record: bool) -> Panic
     }
 }
 
-fn panic_reason(panic: &PanicPayload) -> NackReason {
+pub(crate) fn panic_reason(panic: &PanicPayload) -> NackReason {
     let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
     NackReason::from_message(format_args!("panicked: {}", message.unwrap_or("its payload is no text")))
 }
@@ -67,8 +67,8 @@ pub(crate) fn handle_panic(context: &SubscriptionContext, call: PanickedCall<'_>
             "a function panicked, and the panic goes on: set `dead_letter`, so that a panic costs only its record"
         }
         PanicAction::RethrowBroken => {
-            "a function panicked, and the process is broken: ten records or a repeated good one have panicked and no \
-             later call has succeeded, as after a poisoned lock. The panic goes on"
+            "a function panicked, and the process is broken: ten records have panicked and no later call has \
+             succeeded, as after a poisoned lock. The panic goes on"
         }
     };
     // Log nothing once the subscription is over. A parallel call may still be running when `main` returns, and tokio

@@ -13,7 +13,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::{
     config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF},
-    engine::state::failures::evidence::FailureTick,
+    engine::state::failures::successes::FailureTick,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) struct OutageProbes {
     turn: u64,
     /// The tick at which the current probe started. `None` before the first probe.
     start_tick: Option<FailureTick>,
-    /// The time of the last failure, if that failure was an `unavailable` result.
+    /// The time of the last failure, if the program said then that its sink was down.
     declared_at: Option<Instant>,
 }
 
@@ -65,7 +65,7 @@ impl OutageProbes {
     }
 
     /// Records a failure while the circuit breaker is open, and returns the time until the next probe. `is_declared` is
-    /// whether the handler reported the sink as `unavailable`.
+    /// whether the program says that its sink is down.
     pub(super) fn on_failure(&mut self, is_declared: bool, now: Instant) -> Duration {
         self.has_failed = true;
         self.declared_at = is_declared.then_some(now);
@@ -75,7 +75,7 @@ impl OutageProbes {
     /// Returns which records the stream may deliver now, while the circuit breaker is open, and starts the next probe
     /// if it is due.
     ///
-    /// In an outage that a handler declared with `unavailable`, every fourth probe uses new records, and the others use
+    /// In an outage that the program has declared, every fourth probe uses new records, and the others use
     /// redeliveries. In an outage that was inferred from failures, the two kinds alternate, and a probe grows to
     /// `max_size` records.
     pub(super) fn delivery_filter(&mut self, clock: FailureTick, max_size: usize, now: Instant) -> DeliveryFilter {

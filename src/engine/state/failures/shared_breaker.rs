@@ -9,7 +9,10 @@ use std::{
     },
 };
 
-use tokio::time::{Duration, Instant};
+use tokio::{
+    sync::Notify,
+    time::{Duration, Instant},
+};
 
 use crate::{
     config::{
@@ -17,12 +20,11 @@ use crate::{
         settings::Settings,
     },
     engine::state::failures::{
-        breaker::{AttemptExemption, Breaker, FailedAttempt},
-        evidence::{FailureHistory, FailureTick, ObservedSuccess, UserFunction},
-        evidence_wait::{EvidenceSource, ProbeRequest, WaitStatus},
+        breaker::{AttemptVerdict, Breaker, FailedAttempt},
+        check::{CheckAnswer, StartedCheck},
         jittered_backoff::JitteredBackoff,
         probes::DeliveryFilter,
-        streak::FailureSymptom,
+        successes::{FailureHistory, FailureTick, ObservedSuccess},
     },
     monitoring::status::{stall::OutageKind, stats::SinkFailure},
     util::{backoff::Jitter, mutex::lock},
@@ -39,6 +41,8 @@ pub(crate) struct SharedBreaker {
     awaits_success: AtomicBool,
     clock: AtomicU64,
     breaker: Mutex<Breaker>,
+    /// Wakes the task that calls the check.
+    check_requests: Notify,
     pub(crate) jitter: Jitter,
     backoff: Mutex<JitteredBackoff>,
 }
@@ -48,11 +52,12 @@ impl SharedBreaker {
     /// times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
-        let breaker = Breaker::new(settings.retries.max_backoff, seed);
+        let breaker = Breaker::new(settings.retries.clone(), seed);
         Self {
             awaits_success: AtomicBool::new(false),
             clock: AtomicU64::new(0),
             breaker: Mutex::new(breaker),
+            check_requests: Notify::new(),
             jitter: Jitter::new(seed),
             backoff: Mutex::default(),
         }
@@ -68,15 +73,35 @@ impl SharedBreaker {
         self.awaits_success.load(Relaxed)
     }
 
-    /// Reports a failed attempt to the circuit breaker, and updates the record's `history`. Returns the reason why the
-    /// attempt does not count towards `max_attempts`, or `None` if it counts.
     pub(crate) fn on_failure(
         &self,
         attempt: FailedAttempt,
         history: &mut Option<FailureHistory>,
         reason: &NackReason,
-    ) -> Option<AttemptExemption> {
-        self.update(|breaker| breaker.on_failure(attempt, history, reason, Instant::now()))
+    ) -> AttemptVerdict {
+        let verdict = self.update(|breaker| breaker.on_failure(attempt, history, reason, Instant::now()));
+        self.check_requests.notify_one();
+        verdict
+    }
+
+    pub(crate) fn request_check(&self) -> CheckAnswer {
+        let answer = lock(&self.breaker).check.request(Instant::now());
+        self.check_requests.notify_one();
+        answer
+    }
+
+    /// Waits until a call of the check is due, and starts it.
+    pub(crate) async fn next_check(&self) -> StartedCheck {
+        loop {
+            if let Some(call) = self.update(|breaker| breaker.start_check(Instant::now())) {
+                return call;
+            }
+            self.check_requests.notified().await;
+        }
+    }
+
+    pub(crate) fn on_checked(&self, call: &StartedCheck, result: Result<(), NackReason>) -> Option<Duration> {
+        self.update(|breaker| breaker.on_checked(call, result, Instant::now()))
     }
 
     /// Returns the jittered delay before a record's next attempt. See [`JitteredBackoff::delay_after`].
@@ -96,18 +121,6 @@ impl SharedBreaker {
         result
     }
 
-    /// Updates a record's failure `history`, if it has failed before, with the successes that the circuit breaker has
-    /// seen since. Call this when the record's next attempt starts.
-    pub(crate) fn refresh_history(&self, history: &mut Option<FailureHistory>) {
-        if let Some(history) = history {
-            lock(&self.breaker).refresh_history(history);
-        }
-    }
-
-    pub(crate) fn on_record_recovered(&self, history: FailureHistory) {
-        lock(&self.breaker).on_record_recovered(history);
-    }
-
     pub(crate) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
         lock(&self.breaker).is_suspected_poison(history)
     }
@@ -124,39 +137,11 @@ impl SharedBreaker {
     }
 
     pub(crate) fn outage(&self) -> Option<OutageKind> {
-        if self.awaits_success() { lock(&self.breaker).outage() } else { None }
+        lock(&self.breaker).outage()
     }
 
-    pub(crate) fn fails_every_record(&self) -> bool {
-        lock(&self.breaker).fails_every_record()
-    }
-
-    pub(crate) fn await_evidence(&self, history: FailureHistory, source: EvidenceSource) -> Option<WaitStatus> {
-        lock(&self.breaker).await_evidence(history, source, Instant::now())
-    }
-
-    pub(crate) fn awaits_evidence(&self) -> bool {
-        self.awaits_success() && lock(&self.breaker).awaits_evidence()
-    }
-
-    pub(crate) fn take_probe_request(&self) -> Option<ProbeRequest> {
-        lock(&self.breaker).take_probe_request()
-    }
-
-    pub(crate) fn needs_probe(&self, function: UserFunction) -> bool {
-        lock(&self.breaker).needs_probe(function)
-    }
-
-    pub(crate) fn on_probe_ended(&self, function: UserFunction, exists: bool) {
-        lock(&self.breaker).on_probe_ended(function, exists, Instant::now());
-    }
-
-    pub(crate) fn on_probe_failure(&self, function: UserFunction, symptom: FailureSymptom) {
-        lock(&self.breaker).on_probe_failure(function, symptom, Instant::now());
-    }
-
-    pub(crate) fn needs_isolation(&self, history: FailureHistory) -> bool {
-        lock(&self.breaker).needs_isolation(history)
+    pub(crate) fn is_down(&self) -> bool {
+        lock(&self.breaker).is_down(Instant::now())
     }
 
     pub(crate) fn panics_for_every_record(&self) -> bool {

@@ -10,7 +10,7 @@ use crate::{
         redelivery::NackReason,
         timing::{FAILURE_RETENTION, PANIC_GRACE_PERIOD, SAME_CALL_WINDOW},
     },
-    engine::state::failures::evidence::FailureTick,
+    engine::state::failures::successes::FailureTick,
     monitoring::status::{stall::OutageKind, stats::SinkFailure},
 };
 
@@ -40,12 +40,9 @@ pub(super) struct FunctionFailureStreak {
     /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
     ungrouped: u64,
     groups: BTreeSet<u32>,
-    /// The number of different records that have failed, including those that `records` leaves out (A17).
-    pub(super) all_records: u64,
     /// Whether some of `records` failed together, in an `AckSet`.
     has_failed_set: bool,
-    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`], or a probe
-    /// panicked.
+    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`].
     panics: u64,
     broken_at: Option<Instant>,
     /// The time of the last failure. `reason` and `last_symptom` describe the same failure.
@@ -53,8 +50,6 @@ pub(super) struct FunctionFailureStreak {
     reason: NackReason,
     last_symptom: FailureSymptom,
     is_declared: bool,
-    /// Whether some record's last attempt was not counted, because no success had shown that the function works.
-    pub(super) has_exempted_last_attempt: bool,
     /// The tick and time of the failure that opened the circuit breaker, if any.
     opened: Option<(FailureTick, Instant)>,
 }
@@ -69,7 +64,6 @@ impl FunctionFailureStreak {
             records: 0,
             ungrouped: 0,
             groups: BTreeSet::new(),
-            all_records: 0,
             has_failed_set: false,
             panics: 0,
             broken_at: None,
@@ -77,7 +71,6 @@ impl FunctionFailureStreak {
             reason: NackReason::Nacked,
             last_symptom: FailureSymptom::Error,
             is_declared: false,
-            has_exempted_last_attempt: false,
             opened: None,
         }
     }
@@ -103,11 +96,6 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// Records that a record which the function has handled before has made it panic.
-    pub(super) fn on_probe_panic(&mut self, now: Instant) {
-        self.broken_at.get_or_insert(now);
-    }
-
     /// Counts `new_records` that have failed for the first time in this streak. All records of a `group` count as one.
     pub(super) fn count_towards_outage(&mut self, new_records: u64, group: Option<u32>) {
         self.has_failed_set |= new_records > 1;
@@ -118,12 +106,24 @@ impl FunctionFailureStreak {
         }
     }
 
-    pub(super) fn open_if_due(&mut self, tick: FailureTick, now: Instant) {
+    /// Pauses delivery if enough records have failed, or the program says that its sink `is_down`.
+    pub(super) fn open_if_due(&mut self, is_down: bool, tick: FailureTick, now: Instant) {
         let failed = self.ungrouped + self.groups.len() as u64;
         // One failed write is no evidence of an outage, however large it is, and probes would be written as tiny files.
         let is_one_write = self.has_failed_set && !self.spans_several_calls();
-        if self.last_symptom == FailureSymptom::Unavailable || failed >= MIN_OUTAGE_RECORDS && !is_one_write {
+        if is_down || failed >= MIN_OUTAGE_RECORDS && !is_one_write {
             self.opened.get_or_insert((tick, now));
+        }
+    }
+
+    /// Ends the pause if the check has started at `start_tick` or later, and counts towards the next pause from zero.
+    /// The check knows neither of an outage that the handler reports, nor of a broken process.
+    pub(super) fn on_check_passed(&mut self, start_tick: FailureTick) {
+        let is_answered = self.last_symptom != FailureSymptom::Unavailable && !self.may_be_broken();
+        if self.opened.take_if(|(tick, _)| is_answered && *tick <= start_tick).is_some() {
+            self.ungrouped = 0;
+            self.groups.clear();
+            self.is_declared = false;
         }
     }
 
@@ -135,22 +135,23 @@ impl FunctionFailureStreak {
         self.opened.is_some()
     }
 
-    pub(super) fn outage(&self) -> Option<OutageKind> {
-        self.is_open().then_some(if self.is_declared { OutageKind::Declared } else { OutageKind::Inferred })
+    pub(super) fn outage(&self, has_check: bool) -> Option<OutageKind> {
+        self.is_open().then_some(if self.is_declared {
+            OutageKind::Declared
+        } else if has_check && !self.may_be_broken() {
+            OutageKind::AwaitingCheck
+        } else {
+            OutageKind::Inferred
+        })
     }
 
-    /// Returns whether more than one record has failed, so that some may have failed only because of the others.
-    pub(super) fn has_several_records(&self) -> bool {
-        self.all_records > 1
+    /// Returns whether so many records have panicked that the process ends unless a call succeeds soon (A15).
+    pub(super) fn may_be_broken(&self) -> bool {
+        self.broken_at.is_some()
     }
 
-    /// Returns whether enough different records have failed in a row that they are unlikely to all be poison.
-    pub(super) fn has_many_records(&self) -> bool {
-        self.records >= MIN_OUTAGE_RECORDS
-    }
-
-    /// Returns whether the process is considered broken: [`MIN_OUTAGE_RECORDS`] records or a probe have panicked, and
-    /// no call has succeeded for `PANIC_GRACE_PERIOD` since.
+    /// Returns whether the process is considered broken: [`MIN_OUTAGE_RECORDS`] records have panicked, and no call
+    /// has succeeded for `PANIC_GRACE_PERIOD` since.
     ///
     /// That period gives the calls that were running at the tenth panic, and a few probes, time to succeed.
     pub(super) fn panics_for_every_record(&self, now: Instant) -> bool {
@@ -165,23 +166,19 @@ impl FunctionFailureStreak {
         self.opened.is_none_or(|(tick, at)| start_tick >= tick || now - at < SAME_CALL_WINDOW)
     }
 
-    /// Describes the streak as a [`SinkFailure`] if it is attributed to the sink, and returns `None` otherwise.
-    ///
-    /// The sink is held responsible if the breaker is open, if many records have failed over more than a single call,
-    /// or if a last attempt was exempted and records are still in flight (`has_unsettled`). With no records in flight,
-    /// the streak is reported only for `FAILURE_RETENTION` after its last failure.
-    pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
+    /// Describes the streak as a [`SinkFailure`] if it pauses delivery, or if many records have failed over more than a
+    /// single call. With no records in flight, it is reported only for `FAILURE_RETENTION` after its last failure.
+    pub(super) fn sink_failure(&self, has_unsettled: bool, has_check: bool, now: Instant) -> Option<SinkFailure> {
         if !has_unsettled && now - self.failed_at >= FAILURE_RETENTION {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_every_record = self.has_many_records() && self.spans_several_calls();
-        (is_paused || fails_every_record || self.has_exempted_last_attempt && has_unsettled).then(|| SinkFailure {
+        let fails_every_record = self.records >= MIN_OUTAGE_RECORDS && self.spans_several_calls();
+        (is_paused || fails_every_record).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
             is_paused,
-            outage: self.outage(),
-            awaits_evidence: self.has_exempted_last_attempt,
+            outage: self.outage(has_check),
         })
     }
 }
@@ -198,7 +195,7 @@ mod tests {
         let start = Instant::now();
         let mut streak = FunctionFailureStreak::new(FailureTick(5), start);
         streak.record_failure(FailureSymptom::Unavailable, 1, &NackReason::Nacked, start);
-        streak.open_if_due(FailureTick(5), start);
+        streak.open_if_due(true, FailureTick(5), start);
         // When the call began, the milliseconds since the failure, and whether its success ends the outage.
         for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
             let now = start + Duration::from_millis(millis);

@@ -23,7 +23,7 @@ impl ResequenceStage {
     }
 }
 
-/// Identifies the user function of a step. A success of one function is no evidence that another function works (B3).
+/// Identifies the user function of a step. A success of one function does not end the outage of another (B2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StepId(usize);
 

@@ -636,10 +636,6 @@ impl Tracker {
         self.entries.open_count() + self.records_in_sets
     }
 
-    pub(crate) fn open_count(&self) -> usize {
-        self.entries.open_count()
-    }
-
     pub(crate) fn open_in_flight_count(&self) -> usize {
         self.entries.open_count() - self.entries.nacked_count()
     }

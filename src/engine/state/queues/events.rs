@@ -24,7 +24,7 @@ use crate::{
     engine::{
         budget::WaitingBytesGuard,
         state::{
-            failures::evidence::FailureHistory,
+            failures::{check::UncheckedAttempts, successes::FailureHistory},
             progress::{settlement::SettlementNotifier, tracker::RecordId},
             queues::shard_queue::{ShardQueue, ShardScoped},
         },
@@ -42,6 +42,7 @@ pub(crate) struct NackedRecord {
     pub(crate) record: RetainedRecord,
     /// The number of times that the record has been delivered.
     pub(crate) attempts: u32,
+    pub(crate) unchecked: Option<UncheckedAttempts>,
     pub(crate) history: Option<FailureHistory>,
     /// Whether halving has singled the record out, so that its next attempt gets a call of its own (A8).
     pub(crate) has_failed_alone: bool,

@@ -120,6 +120,11 @@ impl Shard {
         self.update_crash_search(CrashSearch::give_up_search);
     }
 
+    /// Ends the search and the count, because an outage explains why the program has ended.
+    pub(crate) fn clear_crash_search(&self) {
+        self.update_crash_search(CrashSearch::clear);
+    }
+
     /// Returns whether the suspect is allowed out and is not settled yet.
     pub(crate) fn is_suspect_out(&self) -> bool {
         self.with_lock(|inner| inner.term.as_ref().is_some_and(|term| term.crashes.is_group_out()))

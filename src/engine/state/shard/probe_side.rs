@@ -1,14 +1,10 @@
-//! The `Shard` methods that tell whether a new record can still test the sink, and which acknowledged record can do so
-//! instead (B3).
+//! The `Shard` methods for a record that is delivered alone: a probe (A18), or a last attempt (A7).
 
 use tokio::time::Instant;
 
-use crate::{
-    engine::state::{
-        progress::tracker::{AckFrontier, AckedRecord, RecordId},
-        shard::{inner::Shard, lease_term::LeaseTerm},
-    },
-    position::Checkpoint,
+use crate::engine::state::{
+    progress::tracker::{AckFrontier, RecordId},
+    shard::inner::Shard,
 };
 
 /// The lease under which a shard can deliver a probe.
@@ -21,21 +17,6 @@ pub(crate) struct ProbeLease {
 }
 
 impl Shard {
-    /// Returns whether the shard's failing records keep new records from being tried: the shard has no more records, is
-    /// at a bound, or has records that wait behind the failing ones. `may_queue` says whether the last is possible.
-    /// `bytes` is the size of the record that has just failed, and does not count as waiting yet.
-    pub(crate) fn is_blocked_by_failures(&self, may_queue: bool, bytes: usize) -> bool {
-        let is_stopped = self.with_lock(|inner| {
-            inner.term.as_ref().is_some_and(LeaseTerm::is_exhausted) || !self.accepts_new_records(&inner.tracker)
-        });
-        is_stopped || self.returned_bytes.is_full_after(bytes) || may_queue && self.has_untried_records()
-    }
-
-    /// Returns whether the pipeline holds records that have not failed.
-    pub(crate) fn has_untried_records(&self) -> bool {
-        self.with_lock(|inner| inner.tracker.open_count() > inner.watch.failed_records.open_count(&inner.tracker))
-    }
-
     /// Returns the lease for a probe, or `None` if the shard must not deliver now.
     pub(crate) fn probe_lease(&self, now: Instant) -> Option<ProbeLease> {
         let is_paused = self.is_paused();
@@ -46,10 +27,6 @@ impl Shard {
         })
     }
 
-    pub(crate) fn newest_ack(&self) -> Option<AckedRecord> {
-        self.with_lock(|inner| inner.tracker.newest_ack())
-    }
-
     pub(crate) fn ack_frontier(&self) -> AckFrontier {
         self.with_lock(|inner| inner.tracker.ack_frontier())
     }
@@ -57,14 +34,6 @@ impl Shard {
     /// Records that a part of the record has been written, although the record is not settled yet.
     pub(crate) fn on_part_acked(&self, record_id: RecordId, part: u64) {
         self.with_lock(|inner| inner.tracker.mark_acked(record_id, Some(part)));
-    }
-
-    /// Returns whether any instance may have acknowledged records of this shard, unless the shard has ended.
-    pub(crate) fn may_have_acks(&self) -> bool {
-        self.with_lock(|inner| {
-            let has_checkpoint = matches!(inner.counts.checkpoint, Some((Checkpoint::After(_), _)));
-            has_checkpoint || inner.other_owner.is_some() || inner.tracker.newest_ack().is_some()
-        })
     }
 
     /// Returns the number of records that the pipeline holds, apart from those in `AckSet`s.

@@ -163,16 +163,11 @@ impl Shard {
 
     /// Ends the lease term, which supersedes every unsettled delivery.
     pub(crate) fn end_lease_term(&self) {
-        let last_ack = self.with_lock(|inner| {
-            let last_ack = inner.tracker.newest_ack().filter(|_| inner.ended_here);
+        self.with_lock(|inner| {
             inner.start_generation(Instant::now());
             (inner.term, inner.parked_page) = (None, None);
             inner.write_failure = None;
-            last_ack
         });
-        if let Some(record) = last_ack {
-            *lock(&self.context.pipeline.last_ack_of_ended_shard) = Some((self.id.clone(), record));
-        }
         self.drop_stale_records();
         self.capacity_notify.notify_waiters();
     }

@@ -8,7 +8,7 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason, timing::SILENCE_LIMIT},
     engine::state::{
-        failures::{evidence::UserFunction, failing_shard::FailureSource},
+        failures::{failing_shard::FailureSource, successes::UserFunction},
         progress::tracker::{BlockingRecord, RecordId},
         shard::{
             ack_set_retries::AckSetRetries,
@@ -296,7 +296,6 @@ impl Shard {
             is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
                 && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.outage(),
-            awaits_evidence: context.breaker.awaits_evidence(),
             user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
             exhausted_holder: if is_yielded_in_error { HeldBy::YieldedError } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
@@ -354,7 +353,6 @@ impl Shard {
             lasted: elapsed,
             is_paused: false,
             outage: None,
-            awaits_evidence: false,
         };
         self.with_lock(|inner| {
             let set_failure = inner

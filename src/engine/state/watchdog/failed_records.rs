@@ -325,15 +325,6 @@ impl FailedRecords {
         self.open.iter().any(|((record_id, _), history)| !history.is_postponed() && tracker.is_open(*record_id))
     }
 
-    /// Returns the number of open records that have failed or were postponed.
-    pub(crate) fn open_count(&self, tracker: &Tracker) -> usize {
-        let mut previous = None;
-        let records = self.open.keys().map(|(record_id, _)| *record_id);
-        records
-            .filter(|record_id| previous.replace(*record_id) != Some(*record_id) && tracker.is_open(*record_id))
-            .count()
-    }
-
     /// Returns the first open record that has failed repeatedly and is still being retried.
     pub(crate) fn first_repeatedly_failing(&self, tracker: &Tracker) -> Option<RecordId> {
         let mut repeated =

@@ -1,4 +1,4 @@
-//! Remembers the newest acknowledged record of a shard, which can test the sink again as a probe (B3).
+//! Remembers the newest acknowledged record of a shard, which can test the sink again as a probe (A18).
 
 use crate::types::extended_sequence_number::ExtendedSequenceNumber;
 

@@ -11,7 +11,7 @@ pub(crate) struct RecordId {
 const PROBE_OFFSET: u64 = u64::MAX / 2;
 
 impl RecordId {
-    /// Returns the id under which an acknowledged record is delivered again as a probe (B3). It is never open, so
+    /// Returns the id under which an acknowledged record is delivered again as a probe (A18). It is never open, so
     /// settling or nacking it changes nothing.
     pub(crate) fn for_probe(generation: u64) -> Self {
         Self { generation, offset: PROBE_OFFSET }

@@ -165,7 +165,7 @@ impl RowWrite<'_> {
 }
 
 /// Returns the `acked/1` mark for a checkpoint at a record that was not acknowledged, such as a dead letter. Without
-/// the mark, the next owner would take that record for its probe (B3).
+/// the mark, the next owner would take that record for its probe (A18).
 fn newest_ack_mark(
     (checkpoint, end_offset): (&Checkpoint, u64),
     other: Option<&QuietMark>,

@@ -2,7 +2,8 @@ use super::*;
 use crate::KinesisStream;
 
 fn settings(max_attempts: u32) -> Settings {
-    KinesisStream::reliable("s").dead_letter("letters").max_attempts(max_attempts).into_validated().unwrap().1
+    let stream = KinesisStream::reliable("s").dead_letter("letters").sink_check(async || anyhow::Ok(()));
+    stream.max_attempts(max_attempts).into_validated().unwrap().1
 }
 
 fn number(offset: u64) -> ExtendedSequenceNumber {

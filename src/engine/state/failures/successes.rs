@@ -1,8 +1,8 @@
-//! Defines which successes count as evidence that a function works (B3). The logic is pure.
+//! Defines which successes end a function's streak of failures, and so its pause (B2). The logic is pure.
 //!
-//! **A success shows that a function works only if that same function succeeded, in a call that started after the
-//! failure in question.** To order calls and failures, a subscription counts its failures on a logical clock, and each
-//! call records the [`FailureTick`] at which it starts.
+//! **Only a success of the same function does, in a call that started after the failure in question.** To order calls
+//! and failures, a subscription counts its failures on a logical clock, and each call records the [`FailureTick`] at
+//! which it starts.
 //!
 //! **The library can observe only the calls that it makes itself.** All other user code counts as one
 //! [`UserFunction::ManuallySettlingCode`] per stage. Its call for a record is taken to start at the delivery, which is
@@ -75,39 +75,13 @@ pub(crate) struct FailureHistory {
     pub(super) first_failure: FailureTick,
     /// The tick of the last failure that counted towards an outage.
     pub(crate) last_failure: FailureTick,
-    /// Only a call that started after this failure is evidence against the record. It is the previous attempt, except
-    /// that attempts which wait for evidence leave it alone, so that a call that outlasts them still counts.
-    pub(super) needs_success_after: FailureTick,
-    /// Whether the function had been shown to work when the current attempt started. The start is what matters, because
-    /// a call that hangs during an outage may fail only after later calls have succeeded.
-    pub(super) has_later_success: bool,
-    /// Whether a record delivered after `needs_success_after` had been acknowledged when the current attempt started.
-    pub(super) has_later_ack: bool,
+    /// Whether the record has failed as part of a whole batch, so that another record may be the cause (A7).
+    pub(crate) has_failed_in_batch: bool,
 }
 
 impl FailureHistory {
     pub(super) fn new(function: UserFunction, tick: FailureTick) -> Self {
-        Self {
-            function,
-            first_failure: tick,
-            last_failure: FailureTick::default(),
-            needs_success_after: tick,
-            has_later_success: false,
-            has_later_ack: false,
-        }
-    }
-
-    /// Returns a history for a record that halving has shown to be poison. Its failures are at tick 0, so every call
-    /// counts as having started after them, and the record needs no further evidence.
-    pub(crate) fn for_poison(step: StepId) -> Self {
-        Self { has_later_success: true, ..Self::new(UserFunction::Step(step), FailureTick(0)) }
-    }
-
-    /// Records that the evidence so far is used up by the attempt that failed at `tick`.
-    pub(super) fn require_success_after(&mut self, tick: FailureTick) {
-        if self.first_failure > FailureTick(0) {
-            self.needs_success_after = tick;
-        }
+        Self { function, first_failure: tick, last_failure: FailureTick::default(), has_failed_in_batch: false }
     }
 }
 
