@@ -34,6 +34,7 @@ pub(crate) mod fixed_stream;
 pub(crate) mod gone_parent;
 pub(crate) mod marks;
 pub(crate) mod modes;
+pub(crate) mod probes;
 pub(crate) mod recreated;
 pub(crate) mod sinks;
 pub(crate) mod split;

@@ -1,7 +1,12 @@
 //! Helpers of the end-to-end tests: instances of a consumer that share a store, and reading with a timeout. Every wait
 //! is for a condition, never for a fixed time. A condition that does not hold in time fails the test.
 
-use std::{collections::BTreeMap, env};
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    env,
+    future::{Ready, ready},
+};
 
 use kinesis_stream::{
     ConnectedKinesisBroker, Delivery, FanOut, KinesisBroker, KinesisError, KinesisStream, Lease, LeaseStore,
@@ -53,6 +58,11 @@ pub(crate) fn hiding(stream: &str) -> KinesisStream {
         .renew_interval(Duration::from_millis(200))
         .lease_ttl(Duration::from_secs(1))
         .list_interval(Duration::from_millis(500))
+}
+
+/// A `sink_check` for a test without an outage.
+pub(crate) fn working_sink() -> Ready<Result<(), Infallible>> {
+    ready(Ok(()))
 }
 
 /// Subscribes with a new instance.

@@ -122,6 +122,35 @@ async fn the_journal_of_a_release_says_which_letters_without_a_payload_are_publi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_journal_of_a_release_says_which_letters_are_dismissed() {
+    const KEYS: [&str; 4] = ["published", "refused", "sending", "untouched"];
+    let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/releases");
+    let site = Site::new(1).await;
+    site.kinesis.create_stream("dead", 1).await;
+    let letters = fs::read(format!("{releases}/61715a1/letters-json.json")).unwrap();
+    for (key, letter) in serde_json::from_slice::<BTreeMap<String, String>>(&letters).unwrap() {
+        site.kinesis.put("dead", &key, base64::decode(letter).unwrap()).await;
+    }
+    // The id of a dismissal also depends on the sequence number of its letter.
+    site.kinesis.faults().on(Op::DescribeStreamSummary).edit(|answer| {
+        answer["StreamDescriptionSummary"]["StreamCreationTimestamp"] = 1_767_225_600.into();
+    });
+    site.kinesis.faults().on(Op::GetRecords).edit(|answer| {
+        for record in answer["Records"].as_array_mut().unwrap() {
+            let number = 1 + KEYS.iter().position(|key| record["PartitionKey"] == *key).unwrap();
+            record["SequenceNumber"] = format!("495903382714902566085596925383615710959215759891365{number:05}").into();
+        }
+    });
+    let endpoint = site.kinesis.endpoint();
+    let command = format!("redrive dead --json --endpoint {endpoint} --state \"{releases}/475f6a83/redrive-dead.log\"");
+
+    for (key, expected) in KEYS.into_iter().zip([[1, 0, 0], [0, 1, 0], [0, 0, 1], [0, 0, 1]]) {
+        let counts = run(words(&format!("{command} --key {key}"))).await.json();
+        assert_eq!(["done_before", "dismissed", "pending"].map(|name| counts[0][name].clone()), expected, "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn redrive_names_what_it_cannot_read_and_guards_its_file() {
     let served = Served::start("orders:1 dead:1").await;
     let records = [r#"{"format":"kinesis-dead-letter/99"}"#.to_owned(), "other".to_owned(), letter(1, "k", "late")];
@@ -210,6 +239,7 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
     let second = aggregated[1].as_ref().unwrap();
     assert!(second.sub_sequence_number().is_some());
     let stream = KinesisStream::reliable(STREAM).start_at(KinesisPosition::horizon()).dead_letter("dead");
+    let stream = stream.max_attempts(u32::MAX);
     let refuse_large = async |order: &Delivery| match order.partition_key() {
         Some("large") => Err(HandlerError::reject("no JSON")),
         _ => Ok(()),

@@ -12,7 +12,7 @@ use super::{PATIENCE, Site, key, taken, url};
 use crate::releases::{
     self, crashes,
     fixed_stream::{self, Shards},
-    gone_parent, marks, modes, recreated,
+    gone_parent, marks, modes, probes, recreated,
     sinks::{MISSING_BY_THE_MARKS, RecordId, missing_from_the_sink},
     split,
 };
@@ -220,6 +220,15 @@ async fn a_lease_table_keeps_its_count_of_crashes() {
     let site = Site::new().await;
     restore(&site, crashes::RELEASE, "leases", "{table}").await;
     crashes::check(site.store).await;
+}
+
+// A18, H7
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_lease_table_keeps_its_origin_and_its_search() {
+    let site = Site::new().await;
+    restore(&site, probes::RELEASE, "leases", "{table}").await;
+    probes::check(site.store).await;
 }
 
 // H7, Z1

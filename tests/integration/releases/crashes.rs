@@ -15,6 +15,7 @@ use super::{
     marks::{Served, delivered},
     table, unpacked,
 };
+use crate::wire::working_sink;
 
 pub(crate) const RELEASE: &str = "0.2.0";
 
@@ -27,12 +28,11 @@ pub(crate) async fn check(store: impl LeaseStore) {
         let state = async || store.leases(consumer, STREAM).await.expect(consumer).iter().find_map(Lease::crash_loop);
         assert_eq!(state().await.map(|state| (state.leases, state.suspects, state.attempts)), Some(stored));
         let (sender, letters) = mpsc::channel();
-        let stream = KinesisStream::reliable(STREAM).stop_at_tip().max_attempts(3).dead_letter_with(
-            move |letter: DeadLetter| {
-                _ = sender.send(letter.record().payload().clone());
-                ready(Ok::<_, Infallible>(()))
-            },
-        );
+        let stream = KinesisStream::reliable(STREAM).stop_at_tip().max_attempts(3).sink_check(working_sink);
+        let stream = stream.dead_letter_with(move |letter: DeadLetter| {
+            _ = sender.send(letter.record().payload().clone());
+            ready(Ok::<_, Infallible>(()))
+        });
         let answer = |op, request: &Value| Ok(SERVED.answer(op, request));
         let records = Box::pin(delivered::<u32>(SERVED.now(), answer, Arc::clone(&store), consumer, stream)).await;
         assert_eq!(records, (first..=20).collect::<Vec<_>>(), "{consumer}");

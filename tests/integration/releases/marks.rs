@@ -17,7 +17,8 @@ use axum::{
 };
 use futures::{TryStreamExt, future::join_all};
 use kinesis_stream::{
-    EmbeddedLeaseStore, KinesisBroker, KinesisPosition, KinesisStream, LeaseStore, SinkPosition, WireFormat,
+    ConnectedKinesisBroker, EmbeddedLeaseStore, KinesisBroker, KinesisPosition, KinesisStream, LeaseStore,
+    SinkPosition, WireFormat,
 };
 use kinesis_stream_support::{Op, Server, canned::aggregate};
 use serde::de::DeserializeOwned;
@@ -125,14 +126,13 @@ impl Served {
 /// A response, or the type of an error.
 pub(super) type Answer = Result<Value, &'static str>;
 
-/// What a run of this consumer gets from a service whose clock shows `now`. Fails at any error, such as a loss.
-pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
+/// Connects this consumer to a service whose clock shows `now`.
+pub(super) async fn connect(
     now: Duration,
     answer: impl Fn(Op, &Value) -> Answer + Copy + Send + Sync + 'static,
     store: Arc<dyn LeaseStore>,
     consumer: &str,
-    stream: KinesisStream,
-) -> Vec<T> {
+) -> (Server, ConnectedKinesisBroker) {
     let handler = move |headers: HeaderMap, body: String| {
         let op = Op::named(headers["x-amz-target"].to_str().unwrap());
         let date = DateTime::from(UNIX_EPOCH + now).fmt(Format::HttpDate).unwrap();
@@ -144,7 +144,18 @@ pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
     };
     let server = Server::start("marked-stream", Router::new().route("/", post(handler))).unwrap();
     let broker = KinesisBroker::new().endpoint(server.endpoint()).region("us-east-1").test_credentials();
-    let broker = broker.wire_format(WireFormat::Json).consumer(consumer).lease_store(store).connect().await.unwrap();
+    (server, broker.wire_format(WireFormat::Json).consumer(consumer).lease_store(store).connect().await.unwrap())
+}
+
+/// What a run of this consumer gets from a service whose clock shows `now`. Fails at any error, such as a loss.
+pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
+    now: Duration,
+    answer: impl Fn(Op, &Value) -> Answer + Copy + Send + Sync + 'static,
+    store: Arc<dyn LeaseStore>,
+    consumer: &str,
+    stream: KinesisStream,
+) -> Vec<T> {
+    let (_server, broker) = connect(now, answer, store, consumer).await;
     let records = broker.subscribe(stream.ack_on_drop().yield_handled_errors()).await.unwrap();
     let payloads = records.map_ok(|record| *record.json::<T>().unwrap().payload()).try_collect();
     let payloads = timeout(PATIENCE, payloads).await.expect(consumer).expect(consumer);
