@@ -230,7 +230,8 @@ impl Setup {
             records(canned)
         };
         let stream = || KinesisStream::reliable(STREAM);
-        let as_in_readme = || stream().dead_letter_with(async |_| io::Result::Ok(())).remember_acks();
+        let checked = || stream().sink_check(async || io::Result::Ok(()));
+        let as_in_readme = || checked().dead_letter_with(async |_| io::Result::Ok(())).remember_acks();
         let calls =
             |way| on_main(broker, as_in_readme(), canned, move |subscription| call_each(subscription, all, way, wait));
         let run = async {

@@ -35,7 +35,8 @@ async fn read(kinesis: &Emulator, name: &str) -> (usize, Vec<String>) {
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).test_credentials().connect().await.unwrap();
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let kept = Arc::clone(&reasons);
-    let stream = KinesisStream::reliable(name).stop_at_tip().dead_letter_with(move |letter: DeadLetter| {
+    let stream = KinesisStream::reliable(name).stop_at_tip().max_attempts(u32::MAX);
+    let stream = stream.dead_letter_with(move |letter: DeadLetter| {
         kept.lock().unwrap().push(letter.reason().to_owned());
         future::ok::<_, KinesisError>(())
     });

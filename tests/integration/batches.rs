@@ -12,7 +12,9 @@ use kinesis_stream::{
 use kinesis_stream_support::{Emulator, Harness, Op, unique};
 use tokio::time::{Duration, timeout};
 
-use crate::wire::{PATIENCE, eventually, hiding, item, quick, reading, records, rows, seal, text, texts, up_to_seals};
+use crate::wire::{
+    PATIENCE, eventually, hiding, item, quick, reading, records, rows, seal, text, texts, up_to_seals, working_sink,
+};
 
 async fn stream(harness: &Harness, name: &str, shards: u32, records: usize) -> String {
     let stream = unique(name);
@@ -154,7 +156,7 @@ async fn a_poison_record_of_a_batch_becomes_a_dead_letter_and_every_other_record
     let store = MemoryLeaseStore::new();
     let (first, longest) = (Duration::from_millis(10), Duration::from_millis(40));
     let deadly = hiding("stream").retry_backoff(first..=longest).max_attempts(2).dead_letter("dead");
-    let subscription = reading(&kinesis, &store, deadly.dead_letter_if_missing(1)).await;
+    let subscription = reading(&kinesis, &store, deadly.dead_letter_if_missing(1).sink_check(working_sink)).await;
     let (closer, stats) = (subscription.closer(), subscription.stats_handle());
     let done = Mutex::new(Vec::new());
     let work = subscription.batches(16).unwrap().process(2, async |batch| {

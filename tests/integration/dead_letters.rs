@@ -12,7 +12,7 @@ use kinesis_stream_support::{AwsError, Emulator, Op};
 use tokio::time::Duration;
 
 use crate::wire::{
-    eventually, hiding, instance, item, quick, reading, record, records, rows, seal, texts, up_to_seals,
+    eventually, hiding, instance, item, quick, reading, record, records, rows, seal, texts, up_to_seals, working_sink,
 };
 
 const STREAM: &str = "quakes";
@@ -29,7 +29,7 @@ async fn kinesis() -> Emulator {
 /// A stream with short intervals and `attempts` attempts per record, and a dead-letter stream for failed records.
 fn deadly(attempts: u32) -> kinesis_stream::KinesisStream {
     let (first, longest) = (Duration::from_millis(10), Duration::from_millis(40));
-    quick(STREAM).retry_backoff(first..=longest).max_attempts(attempts).dead_letter(DEAD)
+    quick(STREAM).retry_backoff(first..=longest).max_attempts(attempts).dead_letter(DEAD).sink_check(working_sink)
 }
 
 /// The checkpoint in the row of the shard.
@@ -52,23 +52,10 @@ async fn a_dead_letter_holds_the_exact_record_and_its_origin_and_a_restart_does_
     let arrived = last.arrived_at();
     assert_eq!(last.attempt(), 2);
     last.nack_because("no such place");
-    // The last attempt is repeated until another record shows that the sink works (B3).
-    let good = broker.publisher().publish(STREAM, Outgoing::new("k", "good")).await.unwrap();
-    let repeats = async {
-        loop {
-            let next = record(&mut subscription).await;
-            if next.payload() == "good" {
-                next.ack();
-            } else {
-                assert_eq!(next.attempt(), 2);
-                next.nack_because("no such place");
-            }
-        }
-    };
-    let settled = Some(Checkpoint::After(good.sequence_number().clone().into()));
+    let settled = Some(Checkpoint::After(published.sequence_number().clone().into()));
     tokio::select! {
-        () = repeats => {}
-        () = eventually("the records are settled", async || checkpoint(&store).await == settled) => {}
+        next = item(&mut subscription) => panic!("{next:?} follows the last attempt"),
+        () = eventually("the record is settled", async || checkpoint(&store).await == settled) => {}
     }
 
     let mut dead = broker.subscribe(quick(DEAD)).await.unwrap();
@@ -151,6 +138,7 @@ async fn forward_passes_a_record_that_is_too_large_for_its_target_to_the_dead_le
     kinesis.put_all(STREAM, ["a", "large", "b"].map(|text| ("key".to_owned(), text.to_owned()))).await;
     let (table, letters) = mpsc::channel();
     let stream = hiding(STREAM).stop_at_tip().dead_letter_with(move |letter| ready(table.send(letter)));
+    let stream = stream.sink_check(working_sink);
     for _ in 0..2 {
         let broker = instance(&kinesis, &store).await;
         let copies = broker.subscribe(stream.clone()).await.unwrap().map_ok(|delivery| {

@@ -25,6 +25,7 @@ const ORDER: &[&str] = &[
     "engine::state",
     "engine::connection",
     "engine::telemetry",
+    "engine::sink_check",
     "engine::dead_letters",
     "engine::reading",
     "engine::coordination",

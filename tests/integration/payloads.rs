@@ -304,8 +304,8 @@ fn logs(kind: &str) -> Vec<u8> {
 async fn log_records_become_events_and_a_bad_one_a_dead_letter() {
     let truncated = logs("DATA_MESSAGE")[..40].to_vec();
     let records = [logs("CONTROL_MESSAGE"), truncated.clone(), logs("DATA_MESSAGE")].map(testing::delivery);
-    let (records, verdicts) =
-        testing::subscription(records).stream(KinesisStream::reliable("logs").dead_letter("bad")).await;
+    let stream = KinesisStream::reliable("logs").dead_letter("bad").max_attempts(u32::MAX);
+    let (records, verdicts) = testing::subscription(records).stream(stream).await;
     let events = records.split_each(payload::cloudwatch_logs).map_ok(|event| {
         let json = json!(event.payload());
         event.ack();

@@ -380,3 +380,21 @@ async fn an_endpoint_takes_precedence_over_the_one_of_an_sdk_config() {
     broker.publisher().publish(STREAM, Outgoing::new("key", "payload")).await.unwrap();
     assert_eq!(kinesis.faults().count(Op::PutRecord), 1);
 }
+
+// B3
+#[tokio::test]
+async fn dead_letters_with_limited_attempts_are_refused_without_a_check_before_any_call() {
+    let kinesis = kinesis().await;
+    let broker = connected(&kinesis).await;
+    kinesis.faults().clear();
+    let to_stream = KinesisStream::reliable(STREAM).dead_letter("dead").dead_letter_if_missing(1);
+    let to_function = KinesisStream::reliable(STREAM).dead_letter_with(async |_| anyhow::Ok(())).max_attempts(3);
+    for stream in [to_stream, to_function] {
+        let error = refusal(&broker, stream).await;
+        is_fit(&error);
+        let names_both_ways =
+            ["sink_check", "max_attempts(u32::MAX)"].iter().all(|way| error.to_string().contains(way));
+        assert!(matches!(error, KinesisError::Invalid { .. }) && names_both_ways, "{error}");
+    }
+    assert_eq!([Op::DescribeStreamSummary, Op::CreateStream].map(|op| kinesis.faults().count(op)), [0, 0]);
+}

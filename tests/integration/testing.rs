@@ -1,16 +1,19 @@
 //! Tests of a consumer without a network, as a user writes them.
 
 use std::{
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicU32, AtomicUsize, Ordering},
     time::{Duration, SystemTime},
 };
 
+use anyhow::ensure;
 use kinesis_stream::{
     AckSet, TooOld,
     prelude::*,
-    testing::{self, Verdict},
+    testing::{self, Verdict, Verdicts},
 };
 use tokio::time::{Instant, timeout};
+
+use crate::wire::working_sink;
 
 fn nacked(reason: &str) -> Verdict {
     Verdict::Nacked { reason: Some(reason.into()), after: None }
@@ -272,8 +275,8 @@ async fn settings_apply_to_poison_records() {
         Ok(())
     };
     let stream = || KinesisStream::reliable("orders").max_attempts(2);
-    let (orders, verdicts) =
-        testing::subscription(["poison", "late", "good"]).stream(stream().dead_letter("dead")).await;
+    let with_letters = stream().dead_letter("dead").sink_check(working_sink);
+    let (orders, verdicts) = testing::subscription(["poison", "late", "good"]).stream(with_letters).await;
     orders.try_for_each(handle).await.unwrap();
     let letters = verdicts.dead_letters();
     let letters: Vec<_> = letters.iter().map(|dead| (dead.record().stream(), dead.reason(), dead.attempts())).collect();
@@ -284,21 +287,79 @@ async fn settings_apply_to_poison_records() {
     assert!(matches!(&error, KinesisError::AttemptsSpent { record, .. } if record.payload() == "poison"), "{error:?}");
 }
 
+fn with_letters() -> KinesisStream {
+    KinesisStream::reliable("orders").dead_letter("dead")
+}
+
+/// The reason and the attempts of each dead letter.
+fn letters(verdicts: &Verdicts) -> Vec<(String, u32)> {
+    verdicts.dead_letters().iter().map(|dead| (dead.reason().to_owned(), dead.attempts())).collect()
+}
+
 // B3
 #[tokio::test(start_paused = true)]
-async fn a_record_that_always_fails_becomes_a_dead_letter_with_or_without_a_good_one() {
+async fn dead_letters_with_limited_attempts_are_refused_without_a_check() {
+    for stream in [with_letters(), with_letters().max_attempts(1)] {
+        let subscribed = tokio::spawn(async { drop(testing::subscription(["a"]).stream(stream).await) }).await;
+        let message: Box<String> = subscribed.unwrap_err().into_panic().downcast().unwrap();
+        assert!(message.contains("sink_check") && message.contains("max_attempts(u32::MAX)"), "{message}");
+    }
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn unlimited_attempts_need_no_check_and_set_aside_only_what_is_rejected() {
+    let stream = with_letters().max_attempts(u32::MAX);
+    let (orders, verdicts) = testing::subscription(["poison", "late"]).stream(stream).await;
+    let handled = orders.handle(4, async |order| {
+        ensure!(order.payload() != "poison", HandlerError::reject("no JSON"));
+        ensure!(order.attempt() == 9, "away");
+        Ok(())
+    });
+    handled.await.unwrap();
+    assert_eq!((verdicts.dead_letters().len(), verdicts.attempts(0).len()), (1, 1));
+    assert_eq!((verdicts.get(1), verdicts.attempts(1).len()), (Verdict::Acked, 9));
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn a_record_that_always_fails_gets_exactly_its_attempts_and_no_other_is_repeated() {
     for payloads in [&["bad"][..], &["good", "bad"], &["bad", "good"]] {
-        let stream = KinesisStream::reliable("orders").dead_letter("dead");
-        let (orders, verdicts) = testing::subscription(payloads.iter().copied()).stream(stream).await;
-        orders.handle(4, async |order| if order.payload() == "bad" { Err("no stock") } else { Ok(()) }).await.unwrap();
-        let letters = verdicts.dead_letters();
-        let letters: Vec<_> = letters.iter().map(|dead| (dead.reason(), dead.attempts())).collect();
-        assert_eq!(letters, [("no stock", 5)], "{payloads:?}");
-        // A probe leaves the verdicts of its record alone.
-        if let Some(good) = payloads.iter().position(|payload| *payload == "good") {
-            assert_eq!(verdicts.attempts(good), [Verdict::Acked]);
+        for max_attempts in [1, 2, 5] {
+            let stream = with_letters().max_attempts(max_attempts).sink_check(working_sink);
+            let (orders, verdicts) = testing::subscription(payloads.iter().copied()).stream(stream).await;
+            let (bad_calls, good_calls) = (AtomicU32::new(0), AtomicUsize::new(0));
+            let handled = orders.handle(4, async |order| {
+                if order.payload() == "bad" {
+                    bad_calls.fetch_add(1, Ordering::Relaxed);
+                    return Err("no stock");
+                }
+                good_calls.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            });
+            handled.await.unwrap();
+            let calls = (bad_calls.into_inner(), good_calls.into_inner());
+            assert_eq!(calls, (max_attempts, payloads.len() - 1), "{payloads:?}");
+            assert_eq!(letters(&verdicts), [("no stock".into(), max_attempts)], "{payloads:?}");
         }
     }
+}
+
+// B3
+#[tokio::test(start_paused = true)]
+async fn no_attempt_is_used_while_the_check_fails() {
+    let began = Instant::now();
+    let sink = move || if began.elapsed() < Duration::from_mins(2) { Err("connection refused") } else { Ok(()) };
+    let stream = with_letters().max_attempts(1).sink_check(move || future::ready(sink()));
+    let (orders, verdicts) = testing::subscription(["ignored", "good", "bad"]).stream(stream).await;
+    let handled = orders.handle(4, async |order| match order.payload().as_ref() {
+        b"ignored" => Ok(()),
+        b"good" => sink(),
+        _ => sink().and(Err("no stock")),
+    });
+    handled.await.unwrap();
+    assert_eq!((verdicts.attempts(0), verdicts.get(1)), (vec![Verdict::Acked], Verdict::Acked));
+    assert_eq!(letters(&verdicts), [("no stock".into(), 1)]);
 }
 
 // A8

@@ -39,6 +39,10 @@ impl Quakes {
         self.client().await?.execute("INSERT INTO quakes VALUES ($1)", &[&quake]).await.map(drop)
     }
 
+    async fn check(self: Arc<Self>) -> Result<(), Error> {
+        self.client().await?.batch_execute("SELECT 1").await
+    }
+
     async fn rows(&self) -> i64 {
         let client = self.client().await.unwrap();
         client.query_one("SELECT count(DISTINCT quake) FROM quakes", &[]).await.unwrap().get(0)
@@ -69,14 +73,15 @@ async fn a_minute_without_postgres_loses_nothing_and_health_and_an_alert_say_why
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(unique("outage"));
     fs::create_dir_all(&folder).unwrap();
     let prometheus = Prometheus::start(&folder, vec![(&page.endpoint(), "archive".into())]).await;
-    let (kinesis, table) = (Emulator::start(), Quakes::default());
+    let (kinesis, table) = (Emulator::start(), Arc::new(Quakes::default()));
     table.client().await.unwrap().batch_execute("CREATE TABLE quakes (quake bytea)").await.unwrap();
     kinesis.create_stream("quakes", 2).await;
 
     let broker = KinesisBroker::new().endpoint(kinesis.endpoint()).region("us-east-1").test_credentials();
     let broker = broker.consumer("archive").connect().await.unwrap();
     let quakes = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead").dead_letter_if_missing(1);
-    let quakes = broker.subscribe(quakes).await.unwrap();
+    let checked = Arc::clone(&table);
+    let quakes = broker.subscribe(quakes.sink_check(move || Arc::clone(&checked).check())).await.unwrap();
     let (stats, closer) = (quakes.stats_handle(), quakes.closer());
     let pipeline = quakes.try_for_each_concurrent(64, async |quake| {
         match table.store(quake.payload()).await {

@@ -10,7 +10,7 @@ use self::Step::{Database, Handle, InOrder, MapRetrying, Process};
 use crate::{
     database::{MemoryDatabase, States},
     millis, seconds,
-    service::{job, with_backlog},
+    service::{job, with_backlog, working_sink},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,8 +38,10 @@ fn context(error: HandlerError) -> anyhow::Error {
     anyhow!("the request failed").context(error)
 }
 
-fn with_letters() -> KinesisStream {
-    job().max_attempts(5).dead_letter_with(|_| future::ok::<_, io::Error>(()))
+/// A built-in sink needs no check.
+fn with_letters(step: Step) -> KinesisStream {
+    let stream = job().max_attempts(5).dead_letter_with(|_| future::ok::<_, io::Error>(()));
+    if step == Database { stream } else { stream.sink_check(working_sink) }
 }
 
 /// Two shards of 500 records, and what outlasts a start.
@@ -120,7 +122,7 @@ async fn a_rejected_record_is_left_to_the_next_start_unless_there_are_dead_lette
     for step in [Process, InOrder, Database, Handle, MapRetrying] {
         ends_the_job_and_skips_nothing(step, job(), answer).await;
         ends_the_job_and_skips_nothing(step, job().max_attempts(5), answer).await;
-        assert_eq!(play(step, with_letters(), 60, answer).await, (999, true), "{step:?}");
+        assert_eq!(play(step, with_letters(step), 60, answer).await, (999, true), "{step:?}");
     }
 }
 
@@ -174,7 +176,7 @@ async fn a_record_that_always_meets_an_outage_or_overload_is_not_given_up() {
         (Process, busy, 507),
         (Database, busy, 507),
     ] {
-        assert_eq!(play(step, with_letters(), 300, answer).await, (stored, false), "{step:?}");
+        assert_eq!(play(step, with_letters(step), 300, answer).await, (stored, false), "{step:?}");
     }
 }
 

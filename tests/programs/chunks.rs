@@ -16,7 +16,8 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::{
     lineage::{Lineage, NEVER},
-    millis, seconds, service,
+    millis, seconds,
+    service::{self, sink_down, working_sink},
 };
 
 fn traffic(shards: usize, backlog: usize, per_second: usize) -> SharedHttpClient {
@@ -81,7 +82,7 @@ async fn a_reshard_in_a_short_outage_makes_no_dead_letter() {
     let (began, broker, letters) = (Instant::now(), split_at(40).await, Arc::new(AtomicUsize::new(0)));
     let count = Arc::clone(&letters);
     let count = move |_| future::ok::<_, io::Error>(_ = count.fetch_add(1, Relaxed));
-    let stream = service::live().max_attempts(3).dead_letter_with(count);
+    let stream = service::live().max_attempts(3).dead_letter_with(count).sink_check(sink_down(began, 35..75));
     let mut chunks = read(&broker, stream, 120).await.try_chunks_timeout(5_000, seconds(30));
     while let Some(rows) = chunks.try_next().await.unwrap() {
         let rows = Batch::from_iter(rows);
@@ -99,7 +100,8 @@ async fn a_hand_over_in_a_short_outage_makes_no_dead_letter() {
         let broker = service::broker(client.clone(), leases.clone()).owner_id(owner).connect().await.unwrap();
         let count = Arc::clone(&letters);
         let count = move |_| future::ok::<_, io::Error>(_ = count.fetch_add(1, Relaxed));
-        let rows = read(&broker, service::live().max_attempts(3).dead_letter_with(count), 100).await;
+        let stream = service::live().max_attempts(3).dead_letter_with(count).sink_check(sink_down(began, 10..50));
+        let rows = read(&broker, stream, 100).await;
         let lookup_times = stream::iter([0, 0, 12]).cycle();
         let rows = rows.zip(lookup_times).map(|(row, time)| after(seconds(time), row)).buffer_unordered(1_000);
         let write = async |rows: Vec<Delivery>| {
@@ -163,6 +165,7 @@ async fn a_job_whose_result_goes_into_a_chunk_keeps_its_drain() {
 async fn chunks_do_not_keep_the_dead_letter_function_of_a_dropped_subscription() {
     let (broker, (letters, writer)) = (connect(traffic(1, 30, 0)).await, futures::channel::mpsc::unbounded());
     let stream = service::job().dead_letter_with(move |letter| future::ready(letters.unbounded_send(letter)));
+    let stream = stream.sink_check(working_sink);
     let mut chunks = stream::iter([read(&broker, stream, 900).await]).flatten().try_chunks_timeout(20, seconds(1));
     while let Some(rows) = chunks.try_next().await.unwrap() {
         Batch::from_iter(rows).ack();

@@ -1,6 +1,6 @@
 //! Kinesis in this process: with a steady load, or as a function of each request.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::Range, sync::Arc};
 
 use aws_credential_types::{Credentials, provider::SharedCredentialsProvider};
 use aws_smithy_runtime_api::client::{
@@ -27,6 +27,16 @@ pub(crate) fn live() -> KinesisStream {
 
 pub(crate) fn job() -> KinesisStream {
     live().stop_at_tip()
+}
+
+/// A `sink_check` for a sink that works, or whose handler reports the outages.
+pub(crate) fn working_sink() -> future::Ready<Result<(), &'static str>> {
+    future::ok(())
+}
+
+/// A `sink_check` that fails in these `seconds` after `began`.
+pub(crate) fn sink_down(began: Instant, seconds: Range<u64>) -> impl Fn() -> future::Ready<Result<(), &'static str>> {
+    move || if seconds.contains(&began.elapsed().as_secs()) { future::err("503") } else { future::ok(()) }
 }
 
 pub(crate) fn broker(client: SharedHttpClient, leases: impl LeaseStore) -> KinesisBroker {

@@ -9,7 +9,10 @@ use kinesis_stream_support::canned::{ShardLoad, StrayThrottles, TimedStream};
 use tokio::time::{Instant, sleep};
 
 use self::Step::{Chunks, Handle, InKeyOrder, Process, Sets};
-use crate::{millis, seconds, service};
+use crate::{
+    millis, seconds,
+    service::{self, sink_down, working_sink},
+};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -83,7 +86,8 @@ impl World {
 type Answer = anyhow::Result<()>;
 
 fn remembering() -> KinesisStream {
-    service::live().remember_acks().max_attempts(5).dead_letter_with(|_| future::ok::<_, io::Error>(()))
+    let stream = service::live().remember_acks().max_attempts(5).sink_check(working_sink);
+    stream.dead_letter_with(|_| future::ok::<_, io::Error>(()))
 }
 
 fn fail_if(fails: bool, error: impl Into<anyhow::Error>) -> Answer {
@@ -132,7 +136,7 @@ async fn a_service_in_key_order_catches_up_without_repeats_if_a_deploy_meets_an_
     let world = World::new(500, 10);
     let outage = |_: &[u64], second| fail_if(second < 35, io::Error::other("503"));
     world.run(InKeyOrder, remembering(), 5, poison).await;
-    world.run(InKeyOrder, remembering(), 120, outage).await;
+    world.run(InKeyOrder, remembering().sink_check(sink_down(world.began, 0..35)), 120, outage).await;
     world.assert_lag(30, 0);
 }
 
@@ -146,17 +150,17 @@ async fn a_service_catches_up_after_its_dead_letters_were_denied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leftover_that_fails_on_a_quiet_shard_repeats_the_list_at_most_once() {
+async fn a_leftover_that_fails_on_a_quiet_shard_repeats_nothing() {
     let world = World::new(300, 0);
     world.run(Handle, remembering(), 5, poison).await;
     world.run(Handle, remembering(), 180, poison).await;
-    world.assert_lag(1, 300);
+    world.assert_lag(1, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leftover_that_panics_in_a_job_repeats_the_list_at_most_once() {
+async fn a_leftover_that_panics_in_a_job_repeats_nothing() {
     let world = World::new(300, 0);
     world.run(Handle, remembering(), 5, poison).await;
     world.run(Handle, remembering().stop_at_tip(), 60, |rows, at| poison(rows, at).map_err(|_| panic!("a bug"))).await;
-    world.assert_lag(1, 300);
+    world.assert_lag(1, 0);
 }

@@ -5,7 +5,7 @@ use kinesis_stream_support::{DynamoDb, Emulator, Op, unique};
 use tokio::time::Duration;
 
 use super::{SHARD, STREAM, kinesis};
-use crate::wire::{eventually, instance, quick, reading, record, records, texts};
+use crate::wire::{eventually, instance, quick, reading, record, records, texts, working_sink};
 
 const ACCOUNT: &str = "210987654321";
 const THEIRS: &str = "arn:aws:kinesis:us-east-1:210987654321:stream/stream";
@@ -79,7 +79,7 @@ async fn records_and_dead_letters_go_to_the_stream_of_another_account() {
     assert_eq!(stored.iter().map(|record| &record.data[..]).collect::<Vec<_>>(), [b"one", b"two"]);
 
     kinesis.put(STREAM, "key", "poison").await;
-    let mut subscription = broker.subscribe(quick(STREAM).dead_letter(THEIRS)).await.unwrap();
+    let mut subscription = broker.subscribe(quick(STREAM).dead_letter(THEIRS).sink_check(working_sink)).await.unwrap();
     record(&mut subscription).await.reject("it is poison");
     let is_there = async || kinesis.account(ACCOUNT).records(STREAM, SHARD).await.len() == 3;
     eventually("the dead letter is there", is_there).await;
@@ -95,7 +95,8 @@ async fn the_arn_of_a_stream_in_another_region_is_refused_before_any_call() {
     let broker = broker.connect().await.unwrap();
     kinesis.faults().clear();
     let reading = broker.subscribe(KinesisStream::reliable(THEIRS)).await.unwrap_err();
-    let dead_letter = broker.subscribe(KinesisStream::reliable(STREAM).dead_letter(THEIRS)).await.unwrap_err();
+    let with_letters = KinesisStream::reliable(STREAM).dead_letter(THEIRS).sink_check(working_sink);
+    let dead_letter = broker.subscribe(with_letters).await.unwrap_err();
     let publishing = broker.publisher().publish(THEIRS, Outgoing::new("key", "data")).await.unwrap_err();
     let publishing_all = broker.publisher().publish_all(THEIRS, [Outgoing::new("key", "data")]).await.remove(0);
     for error in [reading, dead_letter, publishing, publishing_all.unwrap_err().cause().clone()] {

@@ -114,10 +114,17 @@ async fn play(step: Step, trouble: Trouble, version: fn(u32) -> u32) -> Outcome 
         testing::delivery(payload).partition_key((number % 12).to_string())
     });
     let stream = KinesisStream::reliable("quakes").max_attempts(5).dead_letter("quakes-dead").patience(2 * OUTAGE);
-    let (records, verdicts) = testing::subscription(records).stream(stream.remember_acks()).await;
+    let schemas = registry(trouble);
+    let checked = schemas.clone();
+    // A lookup reports an outage by itself. Only a version that is known to exist shows that the region is wrong.
+    let stream = stream.remember_acks().sink_check(move || {
+        let schemas = checked.clone();
+        async move { schemas.get(id(1)).await }
+    });
+    let (records, verdicts) = testing::subscription(records).stream(stream).await;
     let stats = records.stats_handle();
     let stored = Arc::default();
-    let consumer = tokio::spawn(consume(step, records, registry(trouble), Arc::clone(&stored)));
+    let consumer = tokio::spawn(consume(step, records, schemas, Arc::clone(&stored)));
     sleep(OUTAGE * 9 / 10).await;
     let health = stats.snapshot().health().to_string();
     timeout(OUTAGE, consumer).await.expect("the consumer recovers").unwrap();
@@ -162,12 +169,8 @@ async fn no_record_is_given_up_in_the_wrong_region() {
 #[tokio::test(start_paused = true)]
 async fn a_stray_unknown_id_spends_its_attempts_and_becomes_a_dead_letter() {
     for step in STEPS {
-        let Outcome { mut stored, verdicts, .. } =
+        let Outcome { stored, verdicts, .. } =
             play(step, Trouble::None, |number| if number == 700 { UNKNOWN } else { 1 }).await;
-        // The last record is repeated as a probe, which `map_retrying` does not pass on (B3).
-        if step != Step::MapRetrying {
-            assert_eq!(stored.pop(), Some(RECORDS - 1), "{step:?}");
-        }
         assert!(stored.into_iter().eq((0..RECORDS).filter(|number| *number != 700)), "{step:?}");
         let letters = verdicts.dead_letters();
         assert_eq!((letters.len(), letters[0].attempts()), (1, 5), "{step:?}");

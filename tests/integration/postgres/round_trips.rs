@@ -22,7 +22,7 @@ use super::{
     servers::Server,
     taken,
 };
-use crate::wire::reading;
+use crate::wire::{quick, reading};
 
 /// The URL of the proxy, and how often a client has begun to send after a response.
 async fn proxy(server: &Server, delay: Duration) -> (String, Arc<AtomicUsize>) {
@@ -118,7 +118,7 @@ async fn a_call_that_waits_for_the_pool_until_it_is_abandoned_names_max_connecti
     let job = Job::at(server.url(), 16, 0..0).await;
     let (url, _) = proxy(&server, Duration::from_millis(40)).await;
     let leases = PostgresLeaseStore::new(&url, "leases").unwrap().create_if_missing().max_connections(1).unwrap();
-    let records = reading(&job.kinesis, &leases, job.stream(STREAM).yield_handled_errors()).await;
+    let records = reading(&job.kinesis, &leases, quick(STREAM).lease_ttl(Duration::from_secs(10))).await;
     let mut named = records.filter(|item| {
         future::ready(item.as_ref().is_err_and(|error| chain(error).contains("raise max_connections()")))
     });

@@ -16,7 +16,7 @@ use crate::{
         job::{Job, STREAM, insert, numbers},
         servers::Exclusive,
     },
-    wire::{quick, reading, record},
+    wire::{hiding, quick, reading, record},
 };
 
 // Z6
@@ -371,7 +371,7 @@ async fn items_need_a_claim_unless_they_are_of_a_test() {
     let job = Job::new(1, 0..10).await;
     let (sink, table) = (job.sink(), &job.table);
     let write = async |records| sink.write(numbers(records), async |to, rows| insert(table, to, rows).await).await;
-    let unclaimed = reading(&job.kinesis, &job.leases, job.stream(STREAM)).await;
+    let unclaimed = reading(&job.kinesis, &job.leases, hiding(STREAM)).await;
     assert!(write(unclaimed).await.unwrap_err().to_string().contains("subscribe to `sink.resume(..)`"));
     for _ in 0..2 {
         write(testing::subscription(["1", "2"]).await.0).await.unwrap();

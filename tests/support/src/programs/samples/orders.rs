@@ -22,7 +22,7 @@ impl Orders {
         this.0.create_stream("orders", 2).await;
         this.0.put_all("orders", (0..ORDERS).map(|n| (format!("customer-{}", n % 7), n.to_string()))).await;
         let broker = this.broker().consumer("shipping").connect().await?;
-        let orders = KinesisStream::reliable("orders").stop_at_tip();
+        let orders = KinesisStream::reliable("orders").stop_at_tip().max_attempts(u32::MAX);
         let mut orders = broker.subscribe(orders.dead_letter(Self::DEAD).dead_letter_if_missing(1)).await?;
         while let Some(order) = orders.try_next().await? {
             match failure(str::from_utf8(order.payload())?.parse()?) {
