@@ -53,8 +53,7 @@
 //!     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
 //!     let broker = KinesisBroker::new().consumer("archive").close_on_signals().connect().await?;
 //!     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
-//!     let quakes = quakes.sink_check(async || std::io::stdout().flush()); // Says whether a failure is an outage.
-//!     let quakes = broker.subscribe(quakes).await?;
+//!     let quakes = broker.subscribe(quakes.sink_check(check)).await?;
 //!     let consumed = quakes
 //!         .map(async |quake| {
 //!             let quake = quake?;
@@ -79,9 +78,14 @@
 //! }
 //!
 //! async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
-//!     // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
+//!     // Make the write idempotent, as with `ON CONFLICT DO NOTHING`, because a crash repeats the last records.
 //!     // The library only repeats the call, so your client must reconnect after an outage, as a pool does.
 //!     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
+//! }
+//!
+//! /// Tells an outage from a bad record, so it tests all that `look_up` and `write` call, as with `SELECT 1`.
+//! async fn check() -> anyhow::Result<()> {
+//!     Ok(std::io::stdout().flush()?)
 //! }
 //! ```
 //!

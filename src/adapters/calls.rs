@@ -45,8 +45,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            DeliveryPoll, Nack, PanicPayload, RetryLocation, SavedAttempts, StartPhase, StepCall, StepId,
-            StepRetryState, StepRole, admit_start, panic_reason,
+            DeliveryPoll, Nack, PanicPayload, RetryLocation, SavedAttempts, StartPhase, StepId, StepRetryState,
+            StepRole, admit_start, panic_reason,
         },
     },
     error::function::FunctionError,
@@ -79,7 +79,7 @@ type CallFailure = Box<(FailureClass, NackReason)>;
 pub struct Called<T, U> {
     attempt: AttemptGuard<T>,
     /// `None` if the call was skipped or cancelled.
-    result: Option<Result<(U, StepCall), CallFailure>>,
+    result: Option<Result<U, CallFailure>>,
 }
 
 impl<T, U> Called<T, U> {
@@ -99,7 +99,6 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
     f: impl AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
     delivery: Delivery<T>,
     retry_state: Option<Box<StepRetryState>>,
-    step: StepId,
     timeout: Option<Box<CallTimeout>>,
 ) -> impl Future<Output = Called<T, U>> {
     let was_running = delivery.handle().is_running();
@@ -114,7 +113,6 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
         {
             return Called { attempt, result: None };
         }
-        let call = delivery.handle().start_call(step);
         // Do not hold a reference to the delivery across the await, or the future would be `Send` only if `T` is
         // `Sync`.
         let call_result = 'called: {
@@ -133,7 +131,7 @@ fn call<T, U, X: FunctionError<Kind>, Kind>(
             }
         };
         let result = match call_result {
-            Ok(Ok(Ok(value))) => Some(Ok((value, call))),
+            Ok(Ok(Ok(value))) => Some(Ok(value)),
             Ok(Ok(Err(error))) => Some(Err(Box::new(classify_error(&*error.into_error())))),
             Ok(Err(panic)) => attempt.delivery.as_ref().map(|delivery| Err(Box::new(panic_failure(delivery, panic)))),
             Err(limit) => Some(Err(Box::new(timeout_failure(limit)))),
@@ -155,7 +153,7 @@ pub(super) fn timeout_failure(limit: Duration) -> (FailureClass, NackReason) {
 }
 
 /// The signature of [`call`]. The future is a type parameter because its type cannot be named.
-type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, StepId, Option<Box<CallTimeout>>) -> Fut;
+type CallFn<T, F, Fut> = fn(F, Delivery<T>, Option<Box<StepRetryState>>, Option<Box<CallTimeout>>) -> Fut;
 
 struct CallStarter<T, F, Fut> {
     f: F,
@@ -174,11 +172,11 @@ impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
     fn start(&mut self, delivery: Delivery<T>, retry_state: Option<Box<StepRetryState>>) -> RunningCall<Fut> {
         let mut timeout = self.timeouts.take(self.timeout);
         let Some(spawner) = &mut self.spawner else {
-            return RunningCall::Inline((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout));
+            return RunningCall::Inline((self.call)(self.f.clone(), delivery, retry_state, timeout));
         };
         let shard = delivery.handle().clone();
         let queue_time = timeout.as_mut().map(|timeout| Arc::clone(timeout.queue_time.get_or_insert_default()));
-        spawner.spawn((self.call)(self.f.clone(), delivery, retry_state, self.step_id, timeout), shard, queue_time)
+        spawner.spawn((self.call)(self.f.clone(), delivery, retry_state, timeout), shard, queue_time)
     }
 }
 
@@ -262,8 +260,8 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                         continue;
                     };
                     match result {
-                        Ok((value, call)) => {
-                            delivery.handle().on_call_success(call);
+                        Ok(value) => {
+                            delivery.on_call_success(self.starter.step_id);
                             self.on_success(&mut delivery, attempt.retry_state.take());
                             delivery
                                 .set_shuffled(queue.is_none() && self.executor.dispatcher.keys.may_reorder(&delivery));

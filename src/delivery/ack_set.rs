@@ -10,7 +10,7 @@ use crate::{
         failures::{
             breaker::FailedAttempt,
             nack::Nack,
-            streak::FailureSymptom,
+            streak::{Culprit, FailureSymptom},
             successes::{FailureTick, ObservedSuccess, UserFunction},
         },
         progress::{
@@ -24,7 +24,6 @@ use crate::{
     error::KinesisError,
     monitoring::status::warnings::{WarningCause, log_failure},
     types::{commit::Commit, sink_position::SinkPosition},
-    util::mutex::lock,
 };
 
 /// A set of deliveries that are settled together, for work that stays open for minutes, such as a file or a window.
@@ -110,7 +109,7 @@ impl ShardRange {
         let Self { shard, hold, last, records, delivered_at, verdicts, .. } = self;
         drop(verdicts);
         if shard.context.breaker.awaits_success() {
-            shard.context.on_sink_success(shard.serial, ObservedSuccess::Ack(delivered_at));
+            shard.context.on_sink_success(ObservedSuccess::Ack(delivered_at));
         }
         if let Some(hold) = hold {
             shard.settle_set(hold, last.0, records);
@@ -132,12 +131,9 @@ impl ShardRange {
         if shard.rewind(last.0.generation(), Some(reason).filter(|_| is_failure)) && is_failure {
             shard.update_counts(|counts| counts.given_back += records as u64);
             let attempt = FailedAttempt {
-                group: None,
                 function: UserFunction::ManuallySettlingCode(ResequenceStage::SINK),
                 symptom: FailureSymptom::Error,
-                records: records as u64,
-                is_inherited_unsettled: false,
-                sibling_history: None,
+                culprit: Culprit::Set(records),
                 is_in_batch: false,
                 start_tick: delivered_at,
             };
@@ -165,17 +161,13 @@ impl AckSet {
     ///
     /// This method does not require a runtime.
     pub fn insert(&mut self, delivery: impl Into<Acker>) {
-        let mut acker: Acker = delivery.into();
-        acker.delivered.leave_call();
+        let acker: Acker = delivery.into();
         let (delivered, record_id) = (&*acker.delivered, acker.delivered.handle.record_id);
         if record_id.is_probe() {
             delivered.handle.state.on_probe_outcome(SinkProbeOutcome::StoppedBeforeSink);
             return acker.ack();
         }
         let split = acker.split_record();
-        if let Some(split) = split.filter(|_| delivered.handle.settings().retries.has_attempt_limit()) {
-            lock(&split.outcomes).add_to_set(acker.rank());
-        }
         let record_position = || (record_id, delivered.record.extended_sequence_number());
         let range = self.ranges.entry((delivered.handle.state.serial, record_id.generation())).or_insert_with(|| {
             let (shard, epoch) = (Arc::clone(&delivered.handle.state), delivered.handle.epoch);

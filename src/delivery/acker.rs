@@ -60,7 +60,6 @@ impl Acker {
     /// [`Delivery::split`](crate::Delivery::split).
     #[must_use]
     pub fn split(mut self, parts: usize) -> Vec<Self> {
-        self.delivered.leave_call();
         let DeliveredRecord { attempts, is_redelivery, is_shuffled, delivered_at, history, stage, .. } =
             *self.delivered;
         let (rank, unchecked) = (self.rank(), self.delivered.unchecked.clone());
@@ -102,7 +101,6 @@ impl Acker {
     #[inline]
     pub(super) fn move_to_stage(&mut self, stage: ResequenceStage) -> StageArrival {
         let before = mem::replace(&mut self.delivered.stage, stage);
-        self.delivered.leave_call();
         let DeliveredRecord { handle: ShardHandle { state: shard, record_id, .. }, .. } = &*self.delivered;
         shard.context.register_stage(stage);
         if let Some(split) = self.split_record() {

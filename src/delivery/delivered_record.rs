@@ -6,10 +6,7 @@
 use std::{
     mem,
     ops::Deref,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
 };
 
 use tokio::time::{Duration, Instant};
@@ -32,12 +29,9 @@ use crate::{
         failures::{
             check::UncheckedAttempts,
             nack::{Disposition, Nack, decide},
-            successes::{FailureHistory, FailureTick, ObservedSuccess, StepCall, UserFunction},
+            successes::{FailureHistory, FailureTick, ObservedSuccess, UserFunction},
         },
-        progress::{
-            settlement::SettlementNotifier,
-            stage::{ResequenceStage, StepId},
-        },
+        progress::{settlement::SettlementNotifier, stage::ResequenceStage},
         queues::events::NackedRecord,
         shard::SinkProbeOutcome,
         verdicts::OpenVerdict,
@@ -78,9 +72,6 @@ pub(super) struct DeliveredRecord {
     pub(super) stage: ResequenceStage,
     /// The breaker's tick when the current attempt began: at the delivery, or at a retry in place.
     pub(super) delivered_at: FailureTick,
-    /// The call in which a step most recently passed ownership of this delivery to a user function. Set only for a
-    /// whole record, and cleared once the record has passed that step.
-    pub(super) owning_call: Option<StepCall>,
     pub(super) history: Option<FailureHistory>,
     pub(super) settled: bool,
     /// Set if the record is acknowledged already, and is delivered again only to test the program (A18).
@@ -158,7 +149,6 @@ impl DeliveredRecord {
             undecided: None,
             is_redelivery: false,
             record,
-            owning_call: None,
             history: None,
             settled: false,
             probe: None,
@@ -181,15 +171,14 @@ impl DeliveredRecord {
     #[inline]
     pub(super) fn settle(&mut self, is_written: bool) {
         match &self.record {
-            DeliveryUnit::Part(split, rank) if is_written => {
+            DeliveryUnit::Part(split, _) if is_written => {
                 let stage = self.stage;
                 split.update_stages(|parts| {
                     parts.stages.remove(stage);
-                    parts.add_written(*rank);
+                    parts.written += 1;
                 });
                 // The record's other parts may wait behind other keys for long.
                 if let Some(settlement) = self.settlement.take() {
-                    split.report_last_written(false);
                     settlement.mark_settled();
                 }
                 self.settled = true;
@@ -252,69 +241,42 @@ impl DeliveredRecord {
         }
     }
 
-    /// Records that `step` is passing ownership of the delivery to its user function, so that the circuit breaker
-    /// attributes a later ack or nack by that function to `step`.
-    ///
-    /// Does nothing for a part. Downstream code may treat the parts of a record differently, so only a whole record
-    /// counts as a success of the function.
-    #[inline]
-    pub(super) fn enter_call(&mut self, step: StepId) {
-        if let DeliveryUnit::Whole(_) = self.record {
-            self.leave_call();
-            self.owning_call = Some(self.handle.start_call(step));
-        }
-    }
-
-    /// Reports the `owning_call`, if any, to the breaker as successful, because the delivery has passed that call's
-    /// step.
-    #[inline]
-    pub(super) fn leave_call(&mut self) {
-        if let Some(call) = self.owning_call.take() {
-            self.handle.on_call_success(call);
-        }
-    }
-
     /// Reports to the circuit breaker that the whole record has reached a resequencer or a fold. This counts as a
     /// success of the user code upstream of that `stage`, and can therefore end an outage of that code.
     #[inline]
     pub(super) fn on_stage_reached(&self, stage: ResequenceStage) {
         let context = &self.handle.state.context;
         if context.breaker.awaits_success() {
-            context.on_sink_success(self.handle.state.serial, ObservedSuccess::ReachedStage(stage, self.delivered_at));
+            context.on_sink_success(ObservedSuccess::ReachedStage(stage, self.delivered_at));
         }
     }
 
     #[inline]
-    pub(super) fn on_ack(&mut self) {
+    pub(super) fn on_ack(&self) {
         if self.handle.state.context.breaker.awaits_success() {
             self.report_ack();
         }
     }
 
-    /// Reports an acknowledgement to the breaker as a success of the owning call, of the function that failed the
-    /// record before, and of the code that settles by hand. This is the slow path of `on_ack`.
+    /// Reports an acknowledgement to the breaker as a success of the function that failed the record before, and of the
+    /// code that settles by hand. This is the slow path of `on_ack`.
     #[cold]
-    fn report_ack(&mut self) {
-        self.leave_call();
+    fn report_ack(&self) {
         let context = &self.handle.state.context;
         // Credit the function that failed the record too: its step may have been replaced since, and would then never
         // report a success.
         if let Some(history) = self.history {
-            context
-                .on_sink_success(self.handle.state.serial, ObservedSuccess::Call(history.function, self.delivered_at));
+            context.on_sink_success(ObservedSuccess::Call(history.function, self.delivered_at));
         }
-        context.on_sink_success(self.handle.state.serial, ObservedSuccess::Ack(self.delivered_at));
+        context.on_sink_success(ObservedSuccess::Ack(self.delivered_at));
     }
 
     /// Nacks the delivery when the caller does not name the function that failed: either the user nacks by hand, or the
     /// library nacks for its own reasons.
     ///
-    /// A failure is attributed to the step of the `owning_call`, or else to the user code at the delivery's stage.
+    /// A failure is attributed to the user code at the delivery's stage.
     pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, location: RetryLocation) -> Disposition {
-        let function = self
-            .owning_call
-            .map_or(UserFunction::ManuallySettlingCode(self.stage), |call| UserFunction::Step(call.step));
-        self.nack_in_function(function, nack, reason, location)
+        self.nack_in_function(UserFunction::ManuallySettlingCode(self.stage), nack, reason, location)
     }
 
     /// Nacks the delivery as a failure of `function`, and returns what happens to the record. Every nack of a delivery
@@ -338,9 +300,6 @@ impl DeliveredRecord {
             }
             self.forward_nack(nack, Disposition::Stale, reason, false);
             return Disposition::Stale;
-        }
-        if let DeliveryUnit::Part(split, _) = &self.record {
-            split.report_last_written(location != RetryLocation::Subscription);
         }
         self.refund_outage_attempts();
         // A step that gives up an undecided attempt must not give up its record.
@@ -478,7 +437,7 @@ impl DeliveredRecord {
         if let DeliveryUnit::Part(split, _) = record {
             split.on_part_failed(
                 *stage,
-                FailedPart { attempts: *attempts, unchecked, nack, decided, reason },
+                FailedPart { attempts: *attempts, unchecked, history: *history, nack, decided, reason },
                 settlement,
             );
             return if shard.assignment(record_id.generation()).allows_delivery() {
@@ -523,7 +482,7 @@ pub(super) struct SplitRecord {
 
 impl SplitRecord {
     pub(super) fn new(whole: DeliveredRecord, parts: usize) -> Self {
-        let mut outcomes = PartOutcomes { history: whole.history, ..PartOutcomes::default() };
+        let mut outcomes = PartOutcomes::default();
         outcomes.stages.add(whole.stage, parts);
         let bytes_per_part = whole.record.bytes() / parts.max(1);
         Self { whole, bytes_per_part, outcomes: outcomes.into() }
@@ -546,21 +505,6 @@ impl SplitRecord {
             whole.handle.state.reset_stage(whole.handle.record_id, stage, false);
         }
         Some(stage)
-    }
-
-    /// Tells the shard that the last written part is its newest ack, although the record is not acknowledged. Otherwise
-    /// a probe of an earlier record could overwrite that part (A18).
-    ///
-    /// The record then serves as the probe itself, which needs `split_each` to select the part, or a step that sees the
-    /// success of each part (`is_in_step`).
-    pub(super) fn report_last_written(&self, is_in_step: bool) {
-        let (shard, record_id) = (&self.whole.handle.state, self.whole.handle.record_id);
-        if shard.context.settings.retries.has_attempt_limit()
-            && (is_in_step || shard.context.pipeline.has_split_each.load(Relaxed))
-            && let Some(part) = { lock(&self.outcomes).last_written }
-        {
-            shard.on_part_acked(record_id, part);
-        }
     }
 
     /// Returns whether the open parts need no call, because a part has failed and the next delivery of the record
@@ -615,12 +559,11 @@ impl Drop for SplitRecord {
     /// Resolves the whole record once its last part is gone: settles the record if no part was nacked, and otherwise
     /// forwards the most severe nack among the parts to the shard.
     fn drop(&mut self) {
-        self.report_last_written(self.open_parts().is_some());
         let outcomes = mem::take(self.outcomes.get_mut().unwrap_or_else(PoisonError::into_inner));
         let whole = &mut self.whole;
-        whole.history = outcomes.history;
         SettlementNotifier::adopt_parts(&mut whole.settlement, outcomes.settlements);
-        let Some(FailedPart { attempts, unchecked, nack, mut decided, reason }) = outcomes.worst_failure else {
+        let Some(FailedPart { attempts, unchecked, history, nack, mut decided, reason }) = outcomes.worst_failure
+        else {
             return if outcomes.has_dropped_part { whole.settle_dropped() } else { whole.settle(outcomes.written > 0) };
         };
         // A counted attempt outranks a postponement, but must not bring the postponed part back early.
@@ -629,6 +572,7 @@ impl Drop for SplitRecord {
         }
         whole.attempts = attempts;
         whole.unchecked = unchecked;
+        whole.history = history;
         whole.forward_nack(nack, decided, reason, outcomes.written > outcomes.failed);
     }
 }

@@ -25,12 +25,11 @@ use crate::{
             breaker::{AttemptVerdict, FailedAttempt},
             check::UncheckedAttempts,
             nack::{Disposition, Nack, decide},
-            streak::FailureSymptom,
+            streak::{Culprit, FailureSymptom},
             successes::UserFunction,
         },
         progress::{assignment::Assignment, stage::ResequenceStage},
     },
-    util::mutex::lock,
 };
 
 /// What becomes of a nack.
@@ -62,11 +61,8 @@ impl DeliveredRecord {
         if self.handle.assignment() == Assignment::Revoked {
             return Judgement::Exempt(backoff);
         }
-        let verdict = self.report_to_breaker(function, symptom, reason, location);
+        let verdict = self.report_to_breaker(function, symptom, reason);
         self.handle.state.context.warn_if_sink_fails();
-        if nack == Nack::Unavailable {
-            self.handle.state.on_unavailable(function, reason);
-        }
         match verdict {
             AttemptVerdict::Exempt(until_probe) => Judgement::Exempt(backoff.max(until_probe)),
             // No answer could save the record any more.
@@ -92,12 +88,13 @@ impl DeliveredRecord {
         location: RetryLocation,
         backoff: Duration,
     ) -> Judgement {
-        let is_in_library_call = matches!(function, UserFunction::Step(_)) && self.owning_call.is_none();
         match location {
             // A database sink decides by its trials (Z6).
             RetryLocation::HoldingAdapterInOrder if self.stage == ResequenceStage::SINK => Judgement::Undecided,
             // A synchronous function, such as a decoder or an encoder, calls no service.
-            RetryLocation::Subscription if nack == Nack::Panicked && is_in_library_call => Judgement::Stands,
+            RetryLocation::Subscription if nack == Nack::Panicked && matches!(function, UserFunction::Step(_)) => {
+                Judgement::Stands
+            }
             _ => {
                 // A first drop may be a `?` that ends the program, which the crash search has to count (A18).
                 if self.is_redelivery {
@@ -114,35 +111,20 @@ impl DeliveredRecord {
         function: UserFunction,
         symptom: FailureSymptom,
         reason: &NackReason,
-        location: RetryLocation,
     ) -> AttemptVerdict {
         let (shard, has_attempt_limit) = (&self.handle.state, self.handle.settings().retries.has_attempt_limit());
-        let mut attempt = FailedAttempt {
+        let culprit = match self.group {
+            // The good records around it were skipped (A17).
+            _ if shard.is_inherited_unsettled(self.handle.record_id) => Culprit::Known,
             // The failures of one group, such as a tenant, must not pause the other groups. With limited attempts they
             // still do, because only the pause keeps a limit on the rate from using them up.
-            group: self.group.filter(|_| symptom == FailureSymptom::Error && !has_attempt_limit),
-            function,
-            symptom,
-            records: 1,
-            is_inherited_unsettled: shard.is_inherited_unsettled(self.handle.record_id),
-            sibling_history: None,
-            is_in_batch: self.failure_scope == FailureScope::Batch,
-            start_tick: self.delivered_at,
+            Some(group) if symptom == FailureSymptom::Error && !has_attempt_limit => Culprit::Group(group),
+            _ => Culprit::Record(self.handle.key()),
         };
-        let breaker = &shard.context.breaker;
-        let DeliveryUnit::Part(split, _) = &self.record else {
-            return breaker.on_failure(attempt, &mut self.history, reason);
-        };
-        // The parts of a record count as one record towards an outage. Parts that a step retries in place keep separate
-        // histories, so that one part's failure does not make another part suspect.
-        let mut parts = lock(&split.outcomes);
-        if location != RetryLocation::CallingStep {
-            return breaker.on_failure(attempt, &mut parts.history, reason);
-        }
-        attempt.sibling_history = parts.last_counted;
-        let verdict = breaker.on_failure(attempt, &mut self.history, reason);
-        parts.last_counted = parts.last_counted.into_iter().chain(self.history).max_by_key(|part| part.last_failure);
-        verdict
+        let is_in_batch =
+            self.failure_scope == FailureScope::Batch && matches!(function, UserFunction::ManuallySettlingCode(_));
+        let attempt = FailedAttempt { function, symptom, culprit, is_in_batch, start_tick: self.delivered_at };
+        shard.context.breaker.on_failure(attempt, &mut self.history, reason)
     }
 
     /// Refunds the earlier attempts for which the check has failed meanwhile.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     config::redelivery::NackReason,
-    delivery::part_stages::{PartRank, PartStages},
+    delivery::part_stages::PartStages,
     engine::state::{
         failures::{
             check::UncheckedAttempts,
@@ -21,6 +21,7 @@ pub(super) struct FailedPart {
     /// no handler received the part.
     pub(super) attempts: u32,
     pub(super) unchecked: Option<UncheckedAttempts>,
+    pub(super) history: Option<FailureHistory>,
     pub(super) nack: Nack,
     /// The disposition that this part's failure implies for the whole record.
     pub(super) decided: Disposition,
@@ -47,17 +48,11 @@ pub(super) struct PartOutcomes {
     /// The most severe failure among the parts, or `None` if no part has failed.
     pub(super) worst_failure: Option<FailedPart>,
     pub(super) requested_delay: Option<Duration>,
-    pub(super) history: Option<FailureHistory>,
-    /// Among the parts that a step retries in place, the history of the part whose failure most recently counted
-    /// towards an outage.
-    pub(super) last_counted: Option<FailureHistory>,
     pub(super) settlements: Vec<SettlementNotifier>,
     pub(super) stages: PartStages,
     /// The number of parts that were acknowledged, and of those that were nacked.
     pub(super) written: usize,
     pub(super) failed: usize,
-    /// The highest ID among the parts that were acknowledged or are in an `AckSet`.
-    pub(super) last_written: Option<u64>,
     /// Whether a part was nacked with attempts left, so that the record will be redelivered.
     pub(super) is_retried: bool,
     /// Whether a part is in a fold whose position is stored in a sink.
@@ -67,15 +62,6 @@ pub(super) struct PartOutcomes {
 }
 
 impl PartOutcomes {
-    pub(super) fn add_written(&mut self, rank: PartRank) {
-        self.written += 1;
-        self.add_to_set(rank);
-    }
-
-    pub(super) fn add_to_set(&mut self, rank: PartRank) {
-        self.last_written = self.last_written.max(Some(rank.id()));
-    }
-
     /// Records a nacked part, keeping only the most severe failure. The part's `settlement` notifier is kept until the
     /// whole record has an outcome.
     pub(super) fn add_failure(&mut self, part: FailedPart, settlement: Option<SettlementNotifier>) {

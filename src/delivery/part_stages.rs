@@ -61,11 +61,6 @@ impl PartRank {
         self.first
     }
 
-    /// Returns whether the part with this `id` is this part, or was split from it.
-    pub(super) fn contains(self, id: u64) -> bool {
-        id.checked_sub(self.first).is_some_and(|distance| distance < self.width)
-    }
-
     pub(super) fn divide(self, parts: usize) -> impl Iterator<Item = Self> {
         let width = self.width / (parts as u64).max(1);
         (0..parts).map(move |index| Self { first: self.first + index as u64 * width, width })

@@ -618,7 +618,7 @@ impl<T> Delivery<T> {
         self.acker
             .delivered
             .history
-            .is_some_and(|history| self.handle().state.context.breaker.is_suspected_poison(history))
+            .is_some_and(|history| self.handle().state.context.breaker.lock().is_suspected_poison(history))
     }
 
     #[inline]

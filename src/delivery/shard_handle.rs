@@ -13,7 +13,10 @@ use crate::{
     engine::{
         budget::ShardCount,
         state::{
-            failures::{probes::DeliveryFilter, successes::StepCall},
+            failures::{
+                probes::DeliveryFilter,
+                successes::{FailureTick, ObservedSuccess, UserFunction},
+            },
             progress::{
                 assignment::{Assignment, AssignmentStatus},
                 settlement::RecordKey,
@@ -164,19 +167,19 @@ impl ShardHandle {
         }
     }
 
-    /// Returns a `StepCall` for a call that `step` is starting. It holds the breaker's current tick, which orders the
-    /// call relative to failures.
+    /// Reports a successful call of `step` to the breaker. Without a `start_tick`, the call counts as just started.
     #[inline]
-    pub(crate) fn start_call(&self, step: StepId) -> StepCall {
-        StepCall { step, start_tick: self.state.context.breaker.current_tick() }
+    pub(crate) fn on_call_success(&self, step: StepId, start_tick: Option<FailureTick>) {
+        let context = &self.state.context;
+        if context.breaker.awaits_success() {
+            let start_tick = start_tick.unwrap_or_else(|| context.breaker.current_tick());
+            context.on_sink_success(ObservedSuccess::Call(UserFunction::Step(step), start_tick));
+        }
     }
 
-    /// Reports a successful call to the breaker, which may end an outage of the call's step (B2).
-    #[inline]
-    pub(crate) fn on_call_success(&self, call: StepCall) {
-        if self.state.context.breaker.awaits_success() {
-            self.state.context.on_sink_success(self.state.serial, call.into());
-        }
+    /// Returns whether the function of `step` has failed since its last success.
+    pub(crate) fn is_failing(&self, step: StepId) -> bool {
+        self.state.context.breaker.lock().is_failing(UserFunction::Step(step))
     }
 
     /// Reports a failed call to the watchdog, for a call that started with this record and does not lead to a nack.
@@ -192,7 +195,7 @@ impl ShardHandle {
         let breaker = &self.state.context.breaker;
         match self.state.context.delivery_filter(now) {
             DeliveryFilter { next_probe_at: Some(at), allows_redeliveries: false, .. } => return Err(at),
-            DeliveryFilter { next_probe_at: Some(_), .. } => breaker.on_probe_delivered(),
+            DeliveryFilter { next_probe_at: Some(_), .. } => breaker.lock().on_probe_delivered(),
             DeliveryFilter { next_probe_at: None, .. } => {}
         }
         Ok(())

@@ -67,7 +67,7 @@ pub(crate) use crate::{
     engine::{
         budget::{ShardCount, SharedLimitUsage},
         state::{
-            failures::{nack::Nack, panics::PanicPayload, successes::StepCall},
+            failures::{nack::Nack, panics::PanicPayload},
             progress::{
                 assignment::{Assignment, AssignmentStatus},
                 settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},

@@ -24,7 +24,7 @@ use crate::{
         reading::read_ahead::PageStream,
         state::{
             context::SubscriptionContext,
-            failures::{nack::Nack, probes::DeliveryFilter, successes::UserFunction},
+            failures::{nack::Nack, probes::DeliveryFilter},
             job::RangeProgress,
             lifecycle::CloseCause,
             progress::stage::ResequenceStage,
@@ -346,9 +346,8 @@ impl Subscription {
     /// whole batch. Behind a resequencer or a keyed step, a record cannot travel alone.
     fn needs_solo(&mut self, nacked: &NackedRecord) -> bool {
         let context = &self.context;
-        let Some(history) = nacked.history.filter(|history| history.has_failed_in_batch) else { return false };
-        context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
-            && matches!(history.function, UserFunction::ManuallySettlingCode(_))
+        nacked.history.is_some_and(|history| history.has_failed_in_batch)
+            && context.settings.retries.max_attempts.is_some_and(|limit| nacked.attempts >= limit - 1)
             && context.last_stage() == ResequenceStage::DELIVERED
             && nacked.settlement.is_none()
             && self.solo.is_effective()
@@ -446,7 +445,7 @@ impl Subscription {
             Poll::Ready(Some(Ok(delivery)))
                 if filter.next_probe_at.is_some() && !delivery.is_new_inherited_unsettled() =>
             {
-                self.context.breaker.on_probe_delivered();
+                self.context.breaker.lock().on_probe_delivered();
                 // End the shard's turn, so that probes rotate through the shards.
                 self.merge.park_current_page();
             }

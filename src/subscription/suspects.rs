@@ -36,10 +36,10 @@ use crate::{
         reading::reread::read_record,
         state::{
             context::SubscriptionContext,
-            progress::tracker::AckedRecord,
             shard::{Shard, Shards, SinkProbeOutcome, Suspect, TurnStep},
         },
     },
+    types::extended_sequence_number::ExtendedSequenceNumber,
     util::mutex::lock,
 };
 
@@ -170,7 +170,7 @@ impl SuspectTurns {
     /// Advances the searches, and notes new successes. Returns whether any shard is still searching.
     fn check(&mut self) -> bool {
         let (shards, now) = (self.shards.all(), Instant::now());
-        if self.context.breaker.is_down() {
+        if self.context.breaker.lock().is_down(Instant::now()) {
             shards.iter().for_each(|shard| shard.clear_crash_search());
         }
         let successes = shards.iter().map(|shard| shard.successes()).sum();
@@ -266,8 +266,7 @@ impl SuspectTurns {
             }
         }
         if !has_evidence {
-            let record = AckedRecord { number: suspect.number.clone(), part: None };
-            self.probe((shard, TurnStep::DryRun), shard, record).await?;
+            self.probe((shard, TurnStep::DryRun), shard, suspect.number.clone()).await?;
         }
         Ok(has_evidence)
     }
@@ -295,9 +294,9 @@ impl SuspectTurns {
         &mut self,
         (shard, step): (&Shard, TurnStep),
         origin: &Arc<Shard>,
-        acked: AckedRecord,
+        acked: ExtendedSequenceNumber,
     ) -> Result<SinkProbeOutcome, TimedOut> {
-        let read = read_record(Arc::clone(&self.context), origin.id.clone(), acked.number);
+        let read = read_record(Arc::clone(&self.context), origin.id.clone(), acked);
         let read = AbortOnDropHandle::new(tokio::spawn(read)).await.unwrap_or_else(|error| Err(error.to_string()));
         let is_too_old = |arrived_at| self.context.check_max_age(arrived_at, Instant::now()).is_some();
         let record = match read {
@@ -311,7 +310,7 @@ impl SuspectTurns {
         shard.on_turn_step(step);
         self.wait_until(|_| shard.is_crash_mark_stored()).await?;
         let Some(lease) = origin.probe_lease(Instant::now()) else { return Ok(SinkProbeOutcome::None) };
-        let probe = Arc::new(Probe { part: acked.part, frontier: lease.frontier });
+        let probe = Arc::new(Probe { acked_count: origin.acked_count() });
         let sent = Arc::downgrade(&probe);
         origin.take_probe_outcome();
         lock(&self.requests).probes_sent += 1;

@@ -15,7 +15,7 @@ use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
         Delivery,
-        step::{OwningCall, StepId, StepRole, poll_scope},
+        step::{OwningCall, StepRole, poll_scope},
     },
 };
 
@@ -34,7 +34,6 @@ pub struct BufferBy<S, T, F, Fut> {
     source: S,
     executor: KeyedExecutor<T, KeyedCall<Fut>>,
     f: F,
-    id: StepId,
 }
 
 /// One call of the user's function. Resolves to `None` if the call has panicked (A15).
@@ -84,7 +83,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
         S: Stream,
     {
         let executor = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
-        Self { source, f, executor, id: StepId::unique() }
+        Self { source, f, executor }
     }
 
     /// Sets how many deliveries may wait for their key. The default is 1,000, which is one page at the default
@@ -122,8 +121,8 @@ where
             Some(resequencer) => resequencer.poll_delivery(this.source.as_mut(), cx),
             None => this.source.as_mut().poll_next(cx),
         };
-        let mut first_call = |mut delivery, _| {
-            let call = OwningCall::start(*this.id, &mut delivery);
+        let mut first_call = |delivery, _| {
+            let call = OwningCall::start(&delivery);
             KeyedCall { future: call.run(|| poll_scope::with_cleared_scope(|| (this.f)(delivery))), call }
         };
         ready!(this.executor.yield_point.poll_proceed(cx));

@@ -286,7 +286,7 @@ mod tests {
             set.push(async {}.boxed_local(), usize::MAX);
             _ = poll(&mut set);
         }
-        assert!(!set.any_tag(|tag| *tag < 32));
+        assert!(set.cells.iter().filter_map(|cell| cell.running.as_ref()).all(|(_, tag)| *tag >= 32));
     }
 
     // B12

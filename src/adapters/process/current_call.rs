@@ -6,7 +6,6 @@ use tokio::time::Instant;
 
 use super::{
     batch_failures::{BatchAction, HandlerResponse, HandlerResult, SubBatchInfo, decide_batch_action},
-    call_start::CallStart,
     search::{SearchEvent, SearchHistory},
 };
 use crate::{
@@ -50,8 +49,6 @@ pub(super) enum Reclaimed<T> {
 pub(super) struct CurrentCall<T> {
     /// The sub-batch of the current call, which is shared with the handler.
     in_flight: Arc<Batch<T>>,
-    /// When the call for `in_flight` started.
-    pub(super) call_start: CallStart,
     pub(super) last_result: CallResultKind,
     /// Whether the last call would have been halved if it had had more items.
     pub(super) has_failed_alone: bool,
@@ -69,7 +66,6 @@ impl<T> CurrentCall<T> {
     pub(super) fn new() -> Self {
         Self {
             in_flight: Arc::default(),
-            call_start: CallStart::default(),
             last_result: CallResultKind::WholeCall,
             has_failed_alone: false,
             is_lone_retry: false,
@@ -89,8 +85,7 @@ impl<T> CurrentCall<T> {
     }
 
     /// Returns the handler's share of `sub_batch`.
-    pub(super) fn start(&mut self, step: StepId, sub_batch: Batch<T>) -> Arc<Batch<T>> {
-        self.call_start = CallStart::now(step, &sub_batch.deliveries);
+    pub(super) fn start(&mut self, sub_batch: Batch<T>) -> Arc<Batch<T>> {
         self.is_lone_retry = sub_batch.deliveries.first().is_some_and(Delivery::has_failed_alone);
         self.in_flight = Arc::new(sub_batch);
         Arc::clone(&self.in_flight)
@@ -140,7 +135,7 @@ impl<T> CurrentCall<T> {
     /// - The sink refused items, and dropping them would use an attempt.
     /// - The call timed out. A blocking write outlives its call, and letting it drop the rows would use an attempt of
     ///   every row, or acknowledge them under `ack_on_drop`.
-    pub(super) fn reclaim(&mut self, is_ordered: bool) -> Option<Reclaimed<T>> {
+    pub(super) fn reclaim(&mut self, step: StepId, is_ordered: bool) -> Option<Reclaimed<T>> {
         let (action, until) = self.pending_action.take()?;
         let shared = match Arc::try_unwrap(mem::take(&mut self.in_flight)) {
             Ok(sub_batch) => return Some(Reclaimed::Owned(action, sub_batch)),
@@ -158,7 +153,7 @@ impl<T> CurrentCall<T> {
         }
         if let Some(last) = shared.deliveries.last() {
             if action.has_succeeded() {
-                self.call_start.report_success(&shared.deliveries);
+                report_success(step, &shared.deliveries);
             }
             if sink_stores_position(&shared) {
                 last.handle().report(StepEvent::KeptBySink);
@@ -187,6 +182,13 @@ impl<T> CurrentCall<T> {
             drop(Buffered::new(sub_batch));
         }
     }
+}
+
+/// Reports a successful call of `step` to each subscription that has `written` deliveries. The other subscriptions of
+/// the call get no report, because their records may go to a different sink.
+pub(super) fn report_success<T>(step: StepId, written: &[Delivery<T>]) {
+    let runs = written.chunk_by(|one, next| one.handle().shares_subscription(next.handle()));
+    runs.filter_map(<[_]>::last).for_each(|delivery| delivery.on_call_success(step));
 }
 
 fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {

@@ -5,7 +5,7 @@
 //! call until the first bad item is alone, and then starts over with the items after it.
 //!
 //! **A sink that fails calls at random would make good items look bad.** So while failures turn out to have no item as
-//! their cause, an item has to fail alone several times in a row before that counts as an attempt.
+//! their cause, an item whose attempts are unlimited has to fail alone several times in a row before it is nacked.
 
 use std::mem;
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult},
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
-    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, sink_stores_position},
+    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, report_success, sink_stores_position},
     item_queue::ItemQueue,
     search::{Search, SearchEvent, SearchHistory},
     trials::{TrialOutcome, TrialScheduler, TrialStrategy},
@@ -235,6 +235,8 @@ impl<T> SubBatches<T> {
             self.queued = ItemQueue::default();
             return SubBatchStep::Done;
         };
+        // A repeat uses no attempt, so it would exceed a limit on them.
+        let max_repeats = if first.handle().settings().retries.has_attempt_limit() { 0 } else { history.repeats() };
         let size = self.retried_items.unwrap_or_else(|| self.search.max_items(history));
         let mut len =
             self.queued.call_len(size.min(max_items).min(self.overload.max_items(capacity)), history.max_retries());
@@ -246,7 +248,7 @@ impl<T> SubBatches<T> {
             self.queued.push_front(sub_batch.deliveries);
             return SubBatchStep::AwaitEarlier(until);
         }
-        (self.retried_items, self.call.max_repeats) = (None, history.repeats());
+        (self.retried_items, self.call.max_repeats) = (None, max_repeats);
         self.start_call(sub_batch, capacity)
     }
 
@@ -271,7 +273,10 @@ impl<T> SubBatches<T> {
     /// Takes back the last attempt of a record if no check judges it, and the sink has failed its trials too (Z6).
     /// Returns the backoff in that case.
     fn spare_after_trials(&self, failed: &mut Batch<T>) -> Option<Duration> {
-        let first = failed.deliveries.first().filter(|first| is_left_to_trials(first) && !first.is_suspect())?;
+        let first = failed
+            .deliveries
+            .first()
+            .filter(|first| is_left_to_trials(first) && first.handle().is_failing(self.step))?;
         self.trials.as_ref().filter(|trials| trials.have_all_failed())?;
         let shard = first.handle();
         // No later record will come that could end the wait of a job.
@@ -285,7 +290,7 @@ impl<T> SubBatches<T> {
 
     fn start_call(&mut self, sub_batch: Batch<T>, capacity: &mut SinkCapacity) -> SubBatchStep<T> {
         self.overload.on_call_start(capacity, Instant::now());
-        SubBatchStep::Call(self.call.start(self.step, sub_batch))
+        SubBatchStep::Call(self.call.start(sub_batch))
     }
 
     /// Puts the record of a finished trial back into the queue. If the trial succeeded, this reports that the sink
@@ -293,7 +298,7 @@ impl<T> SubBatches<T> {
     fn end_trial(&mut self, trial: Batch<T>, outcome: TrialOutcome) {
         let retry = self.retry.as_mut().filter(|_| outcome == TrialOutcome::Succeeded);
         if let Some((_, delay)) = retry {
-            self.call.call_start.report_success(&trial.deliveries);
+            trial.deliveries.first().inspect(|first| first.handle().on_call_success(self.step, None));
             *delay = None;
         }
         if let Some(trials) = &mut self.trials {
@@ -453,7 +458,7 @@ impl<T> SubBatches<T> {
     /// Applies the pending action to the last call's sub-batch, once no other task holds a clone of it. Returns how
     /// long to wait before calling this again if a clone still exists, and otherwise `None`.
     pub(super) fn settle_call(&mut self) -> Option<Duration> {
-        let reclaimed = self.call.reclaim(self.ordered_sink.is_some())?;
+        let reclaimed = self.call.reclaim(self.step, self.ordered_sink.is_some())?;
         self.acceptance = Some(SinkAcceptance::Unknown);
         let (action, mut sub_batch) = match reclaimed {
             Reclaimed::Owned(action, sub_batch) => (action, sub_batch),
@@ -545,7 +550,7 @@ impl<T> SubBatches<T> {
             }
         }
         // Report the success after the failures, so that the failures do not count towards an outage.
-        self.call.call_start.report_success(&done);
+        report_success(self.step, &done);
         if let Some((last, _)) =
             to_retry.last().filter(|(last, _)| !done.is_empty() && last.stage() == ResequenceStage::SINK)
         {

@@ -92,12 +92,7 @@ impl<U> Splitter<U> {
                 Poll::Ready(Some(Ok(delivery))) => {
                     delivery.handle().mark_has_split_each();
                     if let Some(items) = decode(delivery) {
-                        let is_probe = items.is_probe();
-                        let mut parts = items.split(|items| items);
-                        if is_probe {
-                            parts.extract_if(.., |part| part.is_surplus_probe_part()).for_each(Delivery::skip);
-                        }
-                        self.parts.records = self.held.admit(parts);
+                        self.parts.records = self.held.admit(items.split(|items| items));
                     }
                 }
                 // The error cannot be stored until the parts are yielded, because this stream has no type parameter for

@@ -2,6 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use tokio::time::Instant;
+
 use super::poll_scope;
 use crate::{
     config::redelivery::NackReason,
@@ -64,8 +66,7 @@ pub(crate) fn call_guarded<T, R>(
 ) -> Result<R, CaughtPanic> {
     match poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(call))) {
         Ok(result) => {
-            let shard = delivery.handle();
-            shard.on_call_success(shard.start_call(step));
+            delivery.handle().on_call_success(step, None);
             Ok(result)
         }
         Err(panic) => Err(CaughtPanic { step, reason: panic_reason(delivery, None, panic) }),
@@ -90,16 +91,8 @@ fn handle_panic_in_shard(
     panic: PanicPayload,
 ) -> NackReason {
     let context = &shard.state.context;
-    handle_panic(
-        context,
-        PanickedCall {
-            shard: shard.id(),
-            first,
-            last,
-            panics_for_every_record: context.breaker.panics_for_every_record(),
-        },
-        panic,
-    )
+    let panics_for_every_record = context.breaker.lock().panics_for_every_record(Instant::now());
+    handle_panic(context, PanickedCall { shard: shard.id(), first, last, panics_for_every_record }, panic)
 }
 
 /// Runs `drop_calls`, which drops unfinished calls or polls calls whose results will be discarded, while their
@@ -123,10 +116,8 @@ pub(crate) struct OwningCall {
 }
 
 impl OwningCall {
-    /// Starts the call. From this point, a manual nack of a whole record counts as a failure of `step`.
     #[inline]
-    pub(crate) fn start<T>(step: StepId, delivery: &mut Delivery<T>) -> Self {
-        delivery.acker.delivered.enter_call(step);
+    pub(crate) fn start<T>(delivery: &Delivery<T>) -> Self {
         Self { shard: delivery.handle().clone(), sequence_number: delivery.extended_sequence_number() }
     }
 

@@ -5,8 +5,7 @@ use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::BackoffKind, record::Delivery, step::overload::OverloadBackoff},
     engine::state::{
-        failures::{check::UncheckedAttempts, successes::FailureHistory},
-        watchdog::failed_records::AttemptFailure,
+        failures::check::UncheckedAttempts, progress::stage::StepId, watchdog::failed_records::AttemptFailure,
     },
 };
 
@@ -15,6 +14,13 @@ impl<T> Delivery<T> {
     pub(crate) fn on_call_failure(&self, reason: &NackReason) {
         let failure = AttemptFailure { part: self.acker.delivered.part_id(), ..AttemptFailure::without_delay(reason) };
         self.handle().state.on_attempt_failed(self.handle().record_id, &failure, false);
+    }
+
+    /// Reports to the circuit breaker that the function of `step` has succeeded for this delivery, which may end a
+    /// pause (B2).
+    #[inline]
+    pub(crate) fn on_call_success(&self, step: StepId) {
+        self.handle().on_call_success(step, Some(self.acker.delivered.delivered_at));
     }
 
     /// Reports to the watchdog that a call has succeeded for a part that may have failed in the same step before.
@@ -42,30 +48,26 @@ pub(crate) struct StepRetryState {
     pub(crate) overload: Option<OverloadBackoff>,
 }
 
-/// A delivery's attempt count and failure history from before its first failure in a step.
+/// A delivery's attempt count from before its first failure in a step.
 #[derive(Debug)]
 pub(crate) struct SavedAttempts {
     attempts: u32,
     unchecked: Option<UncheckedAttempts>,
     is_redelivery: bool,
-    history: Option<FailureHistory>,
 }
 
 impl SavedAttempts {
-    /// Saves the delivery's attempt count and failure history, so that a step's retries in place do not count against
+    /// Saves the delivery's attempt count, so that a step's retries in place do not count against
     /// the downstream sink. Call this before the first nack in the step.
     ///
-    /// The delivery's history is cleared, so that a failure elsewhere does not make it suspect in this step. The record
-    /// is also detached from its page, because it is about to wait.
+    /// The record is also detached from its page, because it is about to wait.
     pub(crate) fn save<T>(delivery: &mut Delivery<T>) -> Self {
         delivery.acker.detach_from_page();
-        let delivered = &mut *delivery.acker.delivered;
-        let history = delivered.history.take();
+        let delivered = &*delivery.acker.delivered;
         Self {
             attempts: delivered.attempts,
             unchecked: delivered.unchecked.clone(),
             is_redelivery: delivered.is_redelivery,
-            history,
         }
     }
 
@@ -80,6 +82,5 @@ impl SavedAttempts {
         let delivered = &mut *delivery.acker.delivered;
         (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
         delivered.unchecked = self.unchecked;
-        delivered.history = self.history;
     }
 }

@@ -187,7 +187,7 @@ impl DeadLetterWriter {
             shard: &nacked.shard,
             first: nacked.record.extended_sequence_number(),
             last: None,
-            panics_for_every_record: self.panicked_records.len() as u64 >= MIN_OUTAGE_RECORDS,
+            panics_for_every_record: self.panicked_records.len() >= MIN_OUTAGE_RECORDS,
         };
         let source = Box::<dyn Error + Send + Sync>::from(escape(&handle_panic(&self.context, call, panic).redacted()));
         KinesisError::DeadLetterFunction {

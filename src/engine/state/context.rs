@@ -23,9 +23,7 @@ use crate::{
         state::failures::probes::DeliveryFilter,
         state::{
             context::{advice::GivenAdvice, gauges::Gauges, pipeline_state::PipelineState},
-            failures::{
-                failing_shard::FailingShardDetector, shared_breaker::SharedBreaker, successes::ObservedSuccess,
-            },
+            failures::{shared_breaker::SharedBreaker, successes::ObservedSuccess},
             job::JobState,
             lifecycle::{CloseCause, Lifecycle},
             pauses::ShardPauses,
@@ -116,7 +114,6 @@ pub(crate) struct SubscriptionContext {
     pub(crate) breaker: SharedBreaker,
     /// The runtime that calls the sink's check, if there is one. A nack may come from any thread.
     pub(crate) check_runtime: OnceLock<Handle>,
-    pub(crate) failing_shard: Mutex<FailingShardDetector>,
     /// Caches `SinkResponses::has_outlived_leases` for all shards: whether a sink without epochs has a position for a
     /// shard that has no checkpoint in the lease store.
     pub(crate) sink_outlived_leases: OnceCell<bool>,
@@ -153,7 +150,6 @@ impl SubscriptionContext {
             meter: CallMeter::new(&stream, &consumer),
             breaker: SharedBreaker::new(&settings, &owner, &stream),
             check_runtime: OnceLock::new(),
-            failing_shard: Mutex::default(),
             sink_has_progress: OnceCell::new(),
             sink_outlived_leases: OnceCell::new(),
             pauses: ShardPauses::default(),
@@ -346,12 +342,11 @@ impl SubscriptionContext {
     }
 
     /// Reports a success to the circuit breaker, which may end an outage (B2). If it does, wakes the stream so that
-    /// delivery resumes. `shard` is the record's `Shard::serial`, an id that is unique in this process.
+    /// delivery resumes.
     ///
     /// Call this only while [`SharedBreaker::awaits_success`] returns `true`.
     #[cold]
-    pub(crate) fn on_sink_success(&self, shard: usize, success: ObservedSuccess) {
-        lock(&self.failing_shard).on_success(shard, success);
+    pub(crate) fn on_sink_success(&self, success: ObservedSuccess) {
         let was_open = self.breaker.is_open();
         if let Some(lasted) = self.breaker.on_success(success) {
             self.log_sink_recovery(lasted);
@@ -398,7 +393,7 @@ impl SubscriptionContext {
         let is_lasting = |failure: &SinkFailure| {
             failure.outage > Some(OutageKind::AwaitingCheck) && failure.lasted >= SAME_CALL_WINDOW
         };
-        let Some(failure) = self.breaker.sink_failure(false).filter(is_lasting) else { return };
+        let Some(failure) = self.breaker.lock().sink_failure(false, Instant::now()).filter(is_lasting) else { return };
         if !self.lifecycle.is_running() {
             return;
         }

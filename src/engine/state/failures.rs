@@ -6,11 +6,9 @@
 //!   [`shared_breaker`].
 //! - [`panics`] decides whether a panic is rethrown.
 //! - [`jittered_backoff`] computes the retry delays of `handle`.
-//! - [`failing_shard`] detects an outage that affects only one shard.
 
 pub(crate) mod breaker;
 pub(crate) mod check;
-pub(crate) mod failing_shard;
 pub(crate) mod jittered_backoff;
 pub(crate) mod nack;
 pub(crate) mod panics;

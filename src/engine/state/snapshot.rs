@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
+
 use crate::{
     config::position_sink::PositionSink,
     engine::state::{
@@ -28,11 +30,12 @@ pub(crate) fn snapshot(context: &SubscriptionContext, shards: &Shards) -> Subscr
     });
     let (delivered_until, acked_until) =
         watermarks.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1))).unwrap_or_default();
-    let breaker_failure = context.breaker.sink_failure(shards.iter().any(|shard| shard.in_flight > 0));
+    let has_unsettled = shards.iter().any(|shard| shard.in_flight > 0);
+    let breaker_failure = context.breaker.lock().sink_failure(has_unsettled, Instant::now());
     // Report the longest-lasting failure. The breaker's duration alone is not enough, because each success on another
     // shard resets it.
     let sink_failures = known.iter().filter_map(|shard| shard.sink_failure()).chain(breaker_failure);
-    let outage = context.breaker.outage();
+    let outage = context.breaker.lock().outage();
     let intended = context.watchdog.intended_waits();
     let [archive_bytes, max_archive_bytes] = match &context.settings.position_sink {
         PositionSink::BuiltIn(sink) => {

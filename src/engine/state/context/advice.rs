@@ -7,7 +7,7 @@ use std::{
 
 use super::SubscriptionContext;
 use crate::{
-    config::{max_age::TooOld, redelivery::NackReason},
+    config::max_age::TooOld,
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -32,7 +32,6 @@ pub(super) struct GivenAdvice {
     dropped_parts: AtomicBool,
     closed_early: AtomicBool,
     overload: AtomicBool,
-    unavailable_shard: AtomicBool,
     unknown_first_start: AtomicBool,
 }
 
@@ -74,15 +73,6 @@ impl SubscriptionContext {
             "records exhaust their attempts while many others succeed at a retry: if the sink refuses what exceeds its \
              limit, answer with `HandlerError::overloaded` in `handle` or `map_retrying`, or with \
              `BatchFailures::overloaded` in `process`, which use no attempt (logged once)"
-        );
-    }
-
-    pub(crate) fn warn_of_unavailable_shard(&self, shard: &ShardId, reason: &NackReason) {
-        log_once!(
-            self.unavailable_shard => warn, %shard, reason = ?reason.redacted(),
-            "the sink is unavailable for only one shard: other shards succeed, but `unavailable` pauses them too. \
-             Answer with `BatchFailures::all` in `process`, or with a plain error in `handle` or `map_retrying`. \
-             These use attempts, and pause no other shard while its records succeed (logged once)"
         );
     }
 

@@ -5,8 +5,8 @@
 //! **Only the program says that a failure is an outage,** with `unavailable` or through its [`check`](super::check).
 //! Successes merely end a pause.
 //!
-//! A record is *suspected poison* if its function has succeeded, or the check has passed, in a call that started after
-//! the record's first failure. Such a record does not extend a streak, so a run of poison records pauses only once.
+//! A record is *suspected poison* once the streak in which it first failed is over, or the check has passed since. Such
+//! a record does not count towards a pause again, so a run of poison records pauses only once.
 
 use tokio::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::{
     engine::state::failures::{
         check::{CheckAnswer, CheckState, StartedCheck},
         probes::{DeliveryFilter, OutageProbes},
-        streak::{FailureSymptom, FunctionFailureStreak},
+        streak::{Culprit, FailureSymptom, FunctionFailureStreak},
         successes::{FailureHistory, FailureTick, ObservedSuccess, UserFunction},
     },
     monitoring::status::{stall::OutageKind, stats::SinkFailure},
@@ -32,16 +32,7 @@ const MAX_TRACKED_FUNCTIONS: usize = 64;
 pub(crate) struct FailedAttempt {
     pub(crate) function: UserFunction,
     pub(crate) symptom: FailureSymptom,
-    /// The number of records that failed: 1, or all records of an `AckSet`.
-    pub(crate) records: u64,
-    /// The record's group, if all failures of that group count as one towards an outage (B3).
-    pub(crate) group: Option<u32>,
-    /// Whether the previous owner's remembered acks list this record as unsettled (A17). The good records around it
-    /// were skipped, so its failure does not count towards an outage.
-    pub(crate) is_inherited_unsettled: bool,
-    /// For a part of a split record, the history of the part that most recently counted towards an outage. It keeps the
-    /// record from being counted once per part.
-    pub(crate) sibling_history: Option<FailureHistory>,
+    pub(crate) culprit: Culprit,
     pub(crate) is_in_batch: bool,
     pub(crate) start_tick: FailureTick,
 }
@@ -55,46 +46,27 @@ pub(crate) enum AttemptVerdict {
     Exempt(Duration),
 }
 
-/// The breaker's state for one function that has failed.
-#[derive(Debug)]
-struct FunctionHealth {
-    function: UserFunction,
-    /// The latest start tick of any successful call or passing check.
-    last_success: FailureTick,
-    /// The tick and time of the last failure. Cleared by a successful call that started after that failure.
-    failure_since_success: Option<(FailureTick, Instant)>,
-    streak: Option<FunctionFailureStreak>,
-}
-
-impl FunctionHealth {
-    fn is_suspected_poison(&self, history: FailureHistory) -> bool {
-        history.first_failure <= self.last_success && !self.is_open()
-    }
-
-    fn is_open(&self) -> bool {
-        self.streak.as_ref().is_some_and(FunctionFailureStreak::is_open)
-    }
-}
-
 /// Decides whether delivery pauses, and whether a failed attempt counts towards `max_attempts`.
 #[derive(Debug)]
-pub(super) struct Breaker {
+pub(crate) struct Breaker {
     retries: RetrySettings,
     seed: u64,
     clock: FailureTick,
-    /// The functions that have failed, with the most recent failure last.
-    functions: Vec<FunctionHealth>,
+    /// One streak for each function that has failed since its last success, the oldest first.
+    streaks: Vec<FunctionFailureStreak>,
     /// The probe schedule. `Some` while the breaker is open.
     probes: Option<OutageProbes>,
     pub(super) check: CheckState,
+    /// When the last check that has passed started.
+    checked_at: FailureTick,
     /// When the check's last outage ended. A call that has hung since before then may fail only much later.
     recovered_at: FailureTick,
 }
 
 impl Breaker {
     pub(super) fn new(retries: RetrySettings, seed: u64) -> Self {
-        let (clock, functions, probes, check, recovered_at) = Default::default();
-        Self { retries, seed, clock, functions, probes, check, recovered_at }
+        let (clock, streaks, probes, check, checked_at, recovered_at) = Default::default();
+        Self { retries, seed, clock, streaks, probes, check, checked_at, recovered_at }
     }
 
     pub(super) fn clock(&self) -> FailureTick {
@@ -112,34 +84,24 @@ impl Breaker {
         let is_declared = attempt.symptom == FailureSymptom::Unavailable;
         let is_down = is_declared || self.check.outage.is_some();
         let answer = (self.retries.sink_check.is_some() && !is_declared).then(|| self.check.request(now));
-        let index = self.touch_function(attempt.function);
         self.clock.0 += 1;
-        let (tick, health) = (self.clock, &mut self.functions[index]);
-        health.failure_since_success = Some((tick, now));
-        history.take_if(|history| history.function != attempt.function);
-        let history = history.get_or_insert(FailureHistory::new(attempt.function, tick));
-        history.has_failed_in_batch |= attempt.is_in_batch;
-        if is_down || !health.is_suspected_poison(*history) {
-            let streak = health.streak.get_or_insert_with(|| FunctionFailureStreak::new(tick, now));
-            let is_in_streak = |earlier: FailureHistory| {
-                earlier.function == attempt.function && earlier.last_failure >= streak.first_failure
-            };
-            let is_counted = is_in_streak(*history) || attempt.sibling_history.is_some_and(is_in_streak);
-            history.last_failure = tick;
-            let new_records = if is_counted || attempt.is_inherited_unsettled { 0 } else { attempt.records };
-            streak.record_failure(attempt.symptom, new_records, reason, now);
-            streak.count_towards_outage(new_records, attempt.group);
-            streak.open_if_due(is_down, tick, now);
+        let (function, tick) = (attempt.function, self.clock);
+        let first_failure = history.filter(|earlier| earlier.function == function).map_or(tick, |it| it.first_failure);
+        let has_failed_in_batch = attempt.is_in_batch || history.is_some_and(|earlier| earlier.has_failed_in_batch);
+        let history = *history.insert(FailureHistory { function, first_failure, has_failed_in_batch });
+        let index = self.streak_index(function, now);
+        let culprit = if self.is_suspected_poison(history) { Culprit::Known } else { attempt.culprit };
+        let streak = &mut self.streaks[index];
+        if streak.record(attempt.symptom, culprit, reason, now) || is_down {
+            streak.open(tick, now);
         }
-        let open_streak = health.streak.as_ref().filter(|streak| streak.is_open());
-        let until_probe = open_streak.map_or(Duration::ZERO, |_| {
+        let until_probe = streak.is_open().then(|| {
             self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now)).on_failure(is_down, now)
         });
         // Where attempts decide nothing, counting them in a pause would only lengthen the backoff after an outage.
         let is_free = answer.is_none() && !self.retries.has_attempt_limit();
-        let is_paused_for_free = open_streak.is_some_and(|streak| is_free || streak.may_be_broken());
-        if is_down || is_paused_for_free || attempt.start_tick < self.recovered_at {
-            AttemptVerdict::Exempt(until_probe.min(MAX_OUTAGE_BACKOFF))
+        if is_down || is_free && streak.is_open() || streak.may_be_broken() || attempt.start_tick < self.recovered_at {
+            AttemptVerdict::Exempt(until_probe.unwrap_or_default().min(MAX_OUTAGE_BACKOFF))
         } else {
             answer.map_or(AttemptVerdict::Counts, AttemptVerdict::CountsIfCheckPasses)
         }
@@ -169,14 +131,9 @@ impl Breaker {
             return None;
         }
         let lasted = self.end_check_outage(now);
-        let tick = call.tick.max(self.recovered_at);
-        for health in &mut self.functions {
-            health.last_success = health.last_success.max(tick);
-            if let Some(streak) = &mut health.streak {
-                streak.on_check_passed(tick);
-            }
-        }
-        self.probes.take_if(|_| !self.functions.iter().any(FunctionHealth::is_open));
+        self.checked_at = call.tick.max(self.recovered_at);
+        self.streaks.iter_mut().for_each(|streak| streak.on_check_passed(self.checked_at));
+        self.probes.take_if(|_| !self.streaks.iter().any(FunctionFailureStreak::is_open));
         lasted
     }
 
@@ -187,75 +144,52 @@ impl Breaker {
         Some(now - outage.since)
     }
 
-    /// Moves the breaker's entry for the user's `function`, which has just failed, to the end of `functions`, creating
-    /// it if needed, and returns its index.
-    ///
-    /// At `MAX_TRACKED_FUNCTIONS`, this evicts the entry that failed least recently, but never an entry that holds the
-    /// breaker open.
-    fn touch_function(&mut self, function: UserFunction) -> usize {
-        let known = self
-            .functions
-            .iter()
-            .position(|health| health.function == function)
-            .map(|index| self.functions.remove(index));
-        if self.functions.len() >= MAX_TRACKED_FUNCTIONS
-            && let Some(oldest) = self.functions.iter().position(|health| !health.is_open())
+    /// Returns the index of the streak of `function`, which has just failed. At `MAX_TRACKED_FUNCTIONS`, a new streak
+    /// replaces the oldest one that does not hold the breaker open.
+    fn streak_index(&mut self, function: UserFunction, now: Instant) -> usize {
+        if let Some(index) = self.streaks.iter().position(|streak| streak.function == function) {
+            return index;
+        }
+        if self.streaks.len() >= MAX_TRACKED_FUNCTIONS
+            && let Some(oldest) = self.streaks.iter().position(|streak| !streak.is_open())
         {
-            self.functions.remove(oldest);
+            self.streaks.remove(oldest);
         }
-        let new = FunctionHealth {
-            function,
-            last_success: FailureTick::default(),
-            failure_since_success: None,
-            streak: None,
-        };
-        self.functions.push(known.unwrap_or(new));
-        self.functions.len() - 1
+        self.streaks.push(FunctionFailureStreak::new(function, self.clock, now));
+        self.streaks.len() - 1
     }
 
-    /// Records a success, and ends the failure streaks that it disproves. If this ends an outage, returns how long
-    /// the sink was failing.
+    /// Records a success, and ends the failure streaks that it disproves. If this ends an outage, returns how long the
+    /// sink was failing.
     pub(super) fn on_success(&mut self, success: ObservedSuccess, now: Instant) -> Option<Duration> {
-        let (has_check, max_backoff) = (self.retries.sink_check.is_some(), self.retries.max_backoff);
-        let mut failed_since = None;
-        for health in &mut self.functions {
-            let is_over = if let Some(start_tick) = success.start_tick_for(health.function) {
-                // A probe tests the outage as a whole. So treat a successful probe as having started after every
-                // failure so far, including failures of other records in the same probe.
-                let is_probe =
-                    health.is_open() && self.probes.as_ref().is_some_and(|probes| probes.includes(start_tick));
-                let start_tick = if is_probe { self.clock } else { start_tick };
-                health.last_success = health.last_success.max(start_tick);
-                health.failure_since_success.take_if(|(failure, _)| *failure <= start_tick);
-                health.streak.as_ref().is_some_and(|streak| streak.is_ended_by(start_tick, now))
-            } else {
-                // This success belongs to another function. If records are being acknowledged and this function has not
-                // failed for a long time, end its streak, because it may never be called again.
-                let expiry = if health.is_open() { FAILURE_RETENTION } else { FAILURE_RETENTION.max(2 * max_backoff) };
-                matches!(success, ObservedSuccess::Ack(_))
-                    && health.failure_since_success.take_if(|(_, failed_at)| now - *failed_at > expiry).is_some()
-            };
-            if let Some(streak) = health.streak.take_if(|_| is_over)
-                && streak.outage(has_check) > Some(OutageKind::AwaitingCheck)
-            {
-                failed_since = Some(streak.since);
-            }
-        }
-        if self.functions.iter().any(FunctionHealth::is_open) {
-            return None;
-        }
-        self.probes = None;
-        failed_since.map(|since| now - since)
+        let is_over = |streak: &mut FunctionFailureStreak| match success.start_tick_for(streak.function) {
+            Some(start_tick) => streak.is_ended_by(start_tick, now),
+            // Records are being acknowledged without this function, so it may never be called again.
+            None => matches!(success, ObservedSuccess::Ack(_)) && now - streak.failed_at > FAILURE_RETENTION,
+        };
+        let has_check = self.retries.sink_check.is_some();
+        let outages =
+            self.streaks.extract_if(.., is_over).filter(|it| it.outage(has_check) > Some(OutageKind::AwaitingCheck));
+        let lasted = outages.map(|streak| now - streak.since).max();
+        self.probes.take_if(|_| !self.streaks.iter().any(FunctionFailureStreak::is_open));
+        lasted.filter(|_| !self.is_open())
     }
 
-    pub(super) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
-        self.functions.iter().any(|health| health.function == history.function && health.is_suspected_poison(history))
+    pub(crate) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
+        let is_ongoing = |streak: &FunctionFailureStreak| {
+            streak.is_open() || streak.first_failure <= history.first_failure && self.checked_at < history.first_failure
+        };
+        !self.streaks.iter().any(|streak| streak.function == history.function && is_ongoing(streak))
     }
 
-    /// Returns whether some function has a failure that no success has followed yet. If not, successes need not be
-    /// reported.
+    /// Returns whether `function` has failed since its last success.
+    pub(crate) fn is_failing(&self, function: UserFunction) -> bool {
+        self.streaks.iter().any(|streak| streak.function == function)
+    }
+
+    /// Returns whether some function has failed since its last success. If not, successes need not be reported.
     pub(super) fn awaits_success(&self) -> bool {
-        self.functions.iter().any(|health| health.failure_since_success.is_some())
+        !self.streaks.is_empty()
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -265,30 +199,30 @@ impl Breaker {
     /// Returns the kind of outage, or `None` if the breaker is closed and the check does not fail.
     ///
     /// An inferred outage takes precedence, because the advice logged for it also covers a declared outage.
-    pub(super) fn outage(&self) -> Option<OutageKind> {
-        let paused = self.streaks().filter_map(|streak| streak.outage(self.retries.sink_check.is_some()));
+    pub(crate) fn outage(&self) -> Option<OutageKind> {
+        let paused = self.streaks.iter().filter_map(|streak| streak.outage(self.retries.sink_check.is_some()));
         paused.chain(self.check.outage.as_ref().map(|_| OutageKind::Declared)).max()
     }
 
     /// Returns whether the program says that its sink is down. One call that is `unavailable` does not suffice.
-    pub(super) fn is_down(&self, now: Instant) -> bool {
+    pub(crate) fn is_down(&self, now: Instant) -> bool {
         let is_declared =
             |failure: SinkFailure| failure.outage == Some(OutageKind::Declared) && failure.lasted >= SAME_CALL_WINDOW;
         self.check.outage.is_some() || self.sink_failure(false, now).is_some_and(is_declared)
     }
 
     /// Returns whether some function keeps panicking for every record, which means that the process is broken (A15).
-    pub(super) fn panics_for_every_record(&self, now: Instant) -> bool {
-        self.streaks().any(|streak| streak.panics_for_every_record(now))
+    pub(crate) fn panics_for_every_record(&self, now: Instant) -> bool {
+        self.streaks.iter().any(|streak| streak.panics_for_every_record(now))
     }
 
     /// Returns which records the stream may deliver now: all while the breaker is closed, and otherwise only probes.
     /// Starts the next probe if it is due.
     pub(super) fn delivery_filter(&mut self, max_probe: usize, now: Instant) -> DeliveryFilter {
-        self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(self.clock, max_probe, now))
+        self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(max_probe, now))
     }
 
-    pub(super) fn on_probe_delivered(&mut self) {
+    pub(crate) fn on_probe_delivered(&mut self) {
         if let Some(probes) = &mut self.probes {
             probes.on_delivered();
         }
@@ -299,18 +233,14 @@ impl Breaker {
     ///
     /// `has_unsettled` is whether the subscription has records in flight. Without any, a streak is reported only for
     /// `FAILURE_RETENTION` after its last failure.
-    pub(super) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
+    pub(crate) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
         if let Some(outage) = &self.check.outage {
             let reason = format!("the check has failed: {}", outage.reason.redacted());
             return Some(SinkFailure { reason, lasted: now - outage.since, is_paused: true, outage: self.outage() });
         }
         let has_check = self.retries.sink_check.is_some();
-        let failures = self.streaks().filter_map(|streak| streak.sink_failure(has_unsettled, has_check, now));
+        let failures = self.streaks.iter().filter_map(|streak| streak.sink_failure(has_unsettled, has_check, now));
         failures.max_by_key(|failure| (failure.is_paused, failure.lasted))
-    }
-
-    fn streaks(&self) -> impl Iterator<Item = &FunctionFailureStreak> {
-        self.functions.iter().filter_map(|health| health.streak.as_ref())
     }
 }
 
@@ -319,20 +249,27 @@ mod tests {
     use super::*;
     use crate::{
         config::sink_check::SinkCheck,
-        engine::state::progress::stage::{ResequenceStage, StepId},
+        engine::state::progress::{
+            settlement::RecordKey,
+            stage::{ResequenceStage, StepId},
+            tracker::RecordId,
+        },
     };
 
     const NACK: FailedAttempt = FailedAttempt {
         function: UserFunction::ManuallySettlingCode(ResequenceStage::DELIVERED),
         symptom: FailureSymptom::Error,
-        records: 1,
-        group: None,
-        is_inherited_unsettled: false,
-        sibling_history: None,
+        culprit: Culprit::Known,
         is_in_batch: false,
         start_tick: FailureTick(0),
     };
     const DECLARED: FailedAttempt = FailedAttempt { symptom: FailureSymptom::Unavailable, ..NACK };
+
+    /// Reports the failure of a record that has not failed before.
+    fn fail_new(breaker: &mut Breaker, attempt: FailedAttempt, now: Instant) -> AttemptVerdict {
+        let culprit = Culprit::Record(RecordKey { shard: 1, record_id: RecordId::new(1, breaker.clock.0) });
+        breaker.on_failure(FailedAttempt { culprit, ..attempt }, &mut None, &NackReason::Nacked, now)
+    }
 
     /// Plays events on a breaker with a check. A new record fails (f), is `unavailable` (u), or fails in a call that
     /// began before all events (h). Ten records fail (t) or panic (p). A record succeeds (s). A check starts ('('), and
@@ -346,7 +283,7 @@ mod tests {
         let (mut now, mut call, mut verdicts) = (Instant::now(), None, Vec::new());
         for event in events.chars() {
             let start_tick = breaker.clock();
-            let mut fail = |attempt| breaker.on_failure(attempt, &mut None, &NackReason::Nacked, now);
+            let mut fail = |attempt| fail_new(&mut breaker, attempt, now);
             match event {
                 'f' => verdicts.push(fail(FailedAttempt { start_tick, ..NACK })),
                 'u' => verdicts.push(fail(DECLARED)),
@@ -404,8 +341,7 @@ mod tests {
     fn without_a_check_a_pause_exempts_only_unlimited_attempts() {
         for (max_attempts, before, counts) in [(None, 8, true), (None, 9, false), (Some(5), 9, true)] {
             let mut breaker = Breaker::new(RetrySettings { max_attempts, ..RetrySettings::default() }, 1);
-            let verdicts =
-                (0..=before).map(|_| breaker.on_failure(NACK, &mut None, &NackReason::Nacked, Instant::now()));
+            let verdicts = (0..=before).map(|_| fail_new(&mut breaker, NACK, Instant::now()));
             assert_eq!(matches!(verdicts.last(), Some(AttemptVerdict::Counts)), counts, "{max_attempts:?}, {before}");
         }
     }

@@ -53,8 +53,7 @@ impl Nack {
     /// handler received the record (`Nack::NeverReachedHandler`), or if the record will not be retried in any case.
     pub(crate) fn symptom(self) -> Option<FailureSymptom> {
         match self {
-            Self::Retry(_) | Self::Dropped => Some(FailureSymptom::Error),
-            Self::TimedOut => Some(FailureSymptom::Timeout),
+            Self::Retry(_) | Self::Dropped | Self::TimedOut => Some(FailureSymptom::Error),
             Self::Panicked => Some(FailureSymptom::Panic),
             Self::Unavailable => Some(FailureSymptom::Unavailable),
             Self::Reject

@@ -11,10 +11,7 @@
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Duration, Instant};
 
-use crate::{
-    config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF},
-    engine::state::failures::successes::FailureTick,
-};
+use crate::config::timing::{INITIAL_OUTAGE_BACKOFF, MAX_OUTAGE_BACKOFF};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryFilter {
@@ -48,8 +45,6 @@ pub(super) struct OutageProbes {
     remaining: usize,
     has_failed: bool,
     turn: u64,
-    /// The tick at which the current probe started. `None` before the first probe.
-    start_tick: Option<FailureTick>,
     /// The time of the last failure, if the program said then that its sink was down.
     declared_at: Option<Instant>,
 }
@@ -61,7 +56,7 @@ impl OutageProbes {
             ExponentialBuilder::new().with_min_delay(INITIAL_OUTAGE_BACKOFF).with_max_delay(MAX_OUTAGE_BACKOFF / 2);
         let mut backoff = backoff.without_max_times().with_jitter().with_jitter_seed(seed).build();
         let next_at = now + backoff.next().unwrap_or(MAX_OUTAGE_BACKOFF);
-        Self { backoff, next_at, size: 1, remaining: 0, has_failed: true, turn: 0, start_tick: None, declared_at: None }
+        Self { backoff, next_at, size: 1, remaining: 0, has_failed: true, turn: 0, declared_at: None }
     }
 
     /// Records a failure while the circuit breaker is open, and returns the time until the next probe. `is_declared` is
@@ -78,11 +73,10 @@ impl OutageProbes {
     /// In an outage that the program has declared, every fourth probe uses new records, and the others use
     /// redeliveries. In an outage that was inferred from failures, the two kinds alternate, and a probe grows to
     /// `max_size` records.
-    pub(super) fn delivery_filter(&mut self, clock: FailureTick, max_size: usize, now: Instant) -> DeliveryFilter {
+    pub(super) fn delivery_filter(&mut self, max_size: usize, now: Instant) -> DeliveryFilter {
         let is_declared = self.declared_at.is_some();
         if now >= self.next_at {
             self.start_next(if is_declared { 1 } else { max_size }, now);
-            self.start_tick = Some(clock);
         }
         let takes_new = if is_declared { self.turn.is_multiple_of(4) } else { !self.turn.is_multiple_of(2) };
         // No failure within the maximum backoff means that no failed record is left to probe with.
@@ -92,10 +86,6 @@ impl OutageProbes {
             allows_redeliveries: self.remaining > 0 && !takes_new,
             next_probe_at: Some(self.next_at),
         }
-    }
-
-    pub(super) fn includes(&self, start_tick: FailureTick) -> bool {
-        self.start_tick.is_some_and(|probe| probe <= start_tick)
     }
 
     pub(super) fn on_delivered(&mut self) {
@@ -127,11 +117,11 @@ mod tests {
         let mut probes = OutageProbes::new(seed, now);
         probes.on_failure(true, now);
         let probe = |_| {
-            let pause = probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).next_probe_at.unwrap() - now;
+            let pause = probes.delivery_filter(MAX_PROBE_RECORDS, now).next_probe_at.unwrap() - now;
             now += pause;
             let mut size = 0;
-            while probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).allows_new
-                || probes.delivery_filter(FailureTick(1), MAX_PROBE_RECORDS, now).allows_redeliveries
+            while probes.delivery_filter(MAX_PROBE_RECORDS, now).allows_new
+                || probes.delivery_filter(MAX_PROBE_RECORDS, now).allows_redeliveries
             {
                 probes.on_delivered();
                 size += 1;

@@ -4,7 +4,7 @@
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     sync::{
-        Mutex,
+        Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -26,7 +26,6 @@ use crate::{
         probes::DeliveryFilter,
         successes::{FailureHistory, FailureTick, ObservedSuccess},
     },
-    monitoring::status::{stall::OutageKind, stats::SinkFailure},
     util::{backoff::Jitter, mutex::lock},
 };
 
@@ -85,7 +84,7 @@ impl SharedBreaker {
     }
 
     pub(crate) fn request_check(&self) -> CheckAnswer {
-        let answer = lock(&self.breaker).check.request(Instant::now());
+        let answer = self.lock().check.request(Instant::now());
         self.check_requests.notify_one();
         answer
     }
@@ -113,6 +112,12 @@ impl SharedBreaker {
         self.update(|breaker| breaker.on_success(success, Instant::now()))
     }
 
+    /// Locks the breaker for a query or a probe. Failures, successes and checks go through the other methods, which keep
+    /// the lock-free copies current.
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Breaker> {
+        lock(&self.breaker)
+    }
+
     fn update<R>(&self, change: impl FnOnce(&mut Breaker) -> R) -> R {
         let mut breaker = lock(&self.breaker);
         let result = change(&mut breaker);
@@ -121,38 +126,14 @@ impl SharedBreaker {
         result
     }
 
-    pub(crate) fn is_suspected_poison(&self, history: FailureHistory) -> bool {
-        lock(&self.breaker).is_suspected_poison(history)
-    }
-
     /// Returns which records the stream may deliver now. Takes the lock only if a failure is awaiting a success, since
     /// the breaker is otherwise closed.
     #[inline]
     pub(crate) fn delivery_filter(&self, max_probe: usize, now: Instant) -> DeliveryFilter {
-        if self.awaits_success() { lock(&self.breaker).delivery_filter(max_probe, now) } else { DeliveryFilter::ALL }
+        if self.awaits_success() { self.lock().delivery_filter(max_probe, now) } else { DeliveryFilter::ALL }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.awaits_success() && lock(&self.breaker).is_open()
-    }
-
-    pub(crate) fn outage(&self) -> Option<OutageKind> {
-        lock(&self.breaker).outage()
-    }
-
-    pub(crate) fn is_down(&self) -> bool {
-        lock(&self.breaker).is_down(Instant::now())
-    }
-
-    pub(crate) fn panics_for_every_record(&self) -> bool {
-        lock(&self.breaker).panics_for_every_record(Instant::now())
-    }
-
-    pub(crate) fn on_probe_delivered(&self) {
-        lock(&self.breaker).on_probe_delivered();
-    }
-
-    pub(crate) fn sink_failure(&self, has_unsettled: bool) -> Option<SinkFailure> {
-        lock(&self.breaker).sink_failure(has_unsettled, Instant::now())
+        self.awaits_success() && self.lock().is_open()
     }
 }

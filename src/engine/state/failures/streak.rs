@@ -1,8 +1,6 @@
 //! Tracks the failures of one function between two of its successes, and decides whether they indicate an outage (B2,
 //! B3, A15). The logic is pure: callers pass the time in.
 
-use std::collections::BTreeSet;
-
 use tokio::time::Instant;
 
 use crate::{
@@ -10,43 +8,55 @@ use crate::{
         redelivery::NackReason,
         timing::{FAILURE_RETENTION, PANIC_GRACE_PERIOD, SAME_CALL_WINDOW},
     },
-    engine::state::failures::successes::FailureTick,
+    engine::state::{
+        failures::successes::{FailureTick, UserFunction},
+        progress::settlement::RecordKey,
+    },
     monitoring::status::{stall::OutageKind, stats::SinkFailure},
 };
 
 /// The number of different records that must fail in a row before the failures are attributed to the function or the
 /// process, rather than to the records.
-pub(crate) const MIN_OUTAGE_RECORDS: u64 = 10;
+pub(crate) const MIN_OUTAGE_RECORDS: usize = 10;
 
 /// The kind of a failure, as a hint at its cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureSymptom {
-    /// An error, a nack or a drop.
+    /// An error, a timeout, a nack or a drop.
     Error,
     /// The handler reported that the sink is unavailable.
     Unavailable,
-    /// The library cancelled the call at its timeout. That is never clearly the record's fault.
-    Timeout,
     Panic,
+}
+
+/// What has failed, as far as it counts towards a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Culprit {
+    /// A record, or any of its parts.
+    Record(RecordKey),
+    /// Any record with this key of `group_by`.
+    Group(u32),
+    /// An `AckSet` of this many records.
+    Set(usize),
+    /// A record that is already suspected of being poison.
+    Known,
 }
 
 #[derive(Debug)]
 pub(super) struct FunctionFailureStreak {
+    pub(super) function: UserFunction,
     /// The tick of the first failure. `since` is its time.
     pub(super) first_failure: FailureTick,
     pub(super) since: Instant,
-    /// The number of different records that have failed, excluding inherited unsettled records (A17).
-    records: u64,
-    /// How many of `records` belong to no group, and the groups of the others, up to [`MIN_OUTAGE_RECORDS`].
-    ungrouped: u64,
-    groups: BTreeSet<u32>,
-    /// Whether some of `records` failed together, in an `AckSet`.
-    has_failed_set: bool,
-    /// How many of `records` panicked. `broken_at` is when that count reached [`MIN_OUTAGE_RECORDS`].
-    panics: u64,
+    /// What has failed since the last pause, up to [`MIN_OUTAGE_RECORDS`], and the records of failed sets.
+    failed: Vec<Culprit>,
+    records_in_sets: usize,
+    has_many_records: bool,
+    /// The records that have panicked. `broken_at` is when they reached [`MIN_OUTAGE_RECORDS`].
+    panicked: Vec<Culprit>,
     broken_at: Option<Instant>,
     /// The time of the last failure. `reason` and `last_symptom` describe the same failure.
-    failed_at: Instant,
+    pub(super) failed_at: Instant,
     reason: NackReason,
     last_symptom: FailureSymptom,
     is_declared: bool,
@@ -54,18 +64,28 @@ pub(super) struct FunctionFailureStreak {
     opened: Option<(FailureTick, Instant)>,
 }
 
+/// Adds `culprit` unless it is listed or the list is full, and returns the length of the list.
+fn add_distinct(list: &mut Vec<Culprit>, culprit: Culprit) -> usize {
+    if list.len() < MIN_OUTAGE_RECORDS
+        && !matches!(culprit, Culprit::Known | Culprit::Set(_))
+        && !list.contains(&culprit)
+    {
+        list.push(culprit);
+    }
+    list.len()
+}
+
 impl FunctionFailureStreak {
-    /// Starts an empty streak of consecutive failures of one user function. `first_failure` is the circuit breaker's
-    /// logical time at the first failure, which the caller then records.
-    pub(super) fn new(first_failure: FailureTick, now: Instant) -> Self {
+    /// Starts an empty streak. `first_failure` is the tick of the failure that the caller then records.
+    pub(super) fn new(function: UserFunction, first_failure: FailureTick, now: Instant) -> Self {
         Self {
+            function,
             first_failure,
             since: now,
-            records: 0,
-            ungrouped: 0,
-            groups: BTreeSet::new(),
-            has_failed_set: false,
-            panics: 0,
+            failed: Vec::new(),
+            records_in_sets: 0,
+            has_many_records: false,
+            panicked: Vec::new(),
             broken_at: None,
             failed_at: now,
             reason: NackReason::Nacked,
@@ -75,54 +95,42 @@ impl FunctionFailureStreak {
         }
     }
 
-    /// `new_records` is the number of failed records that had not failed earlier in this streak.
-    pub(super) fn record_failure(
+    /// Records a failure, and returns whether enough records have failed for a pause.
+    pub(super) fn record(
         &mut self,
         symptom: FailureSymptom,
-        new_records: u64,
+        culprit: Culprit,
         reason: &NackReason,
         now: Instant,
-    ) {
+    ) -> bool {
         self.failed_at = now;
         self.reason = reason.clone();
         self.last_symptom = symptom;
         self.is_declared |= symptom == FailureSymptom::Unavailable;
-        self.records += new_records;
-        if symptom == FailureSymptom::Panic {
-            self.panics += new_records;
-        }
-        if self.panics >= MIN_OUTAGE_RECORDS {
+        if symptom == FailureSymptom::Panic && add_distinct(&mut self.panicked, culprit) == MIN_OUTAGE_RECORDS {
             self.broken_at.get_or_insert(now);
         }
-    }
-
-    /// Counts `new_records` that have failed for the first time in this streak. All records of a `group` count as one.
-    pub(super) fn count_towards_outage(&mut self, new_records: u64, group: Option<u32>) {
-        self.has_failed_set |= new_records > 1;
-        match group {
-            None => self.ungrouped += new_records,
-            Some(group) if new_records > 0 && !self.is_open() => _ = self.groups.insert(group),
-            Some(_) => {}
+        if let Culprit::Set(records) = culprit {
+            self.records_in_sets += records;
         }
+        // One failed write is no sign of an outage, however large it is, and probes would be written as tiny files.
+        let in_sets = if self.spans_several_calls() { self.records_in_sets } else { 0 };
+        let has_many_records = add_distinct(&mut self.failed, culprit) + in_sets >= MIN_OUTAGE_RECORDS;
+        self.has_many_records |= has_many_records;
+        has_many_records || self.may_be_broken()
     }
 
-    /// Pauses delivery if enough records have failed, or the program says that its sink `is_down`.
-    pub(super) fn open_if_due(&mut self, is_down: bool, tick: FailureTick, now: Instant) {
-        let failed = self.ungrouped + self.groups.len() as u64;
-        // One failed write is no evidence of an outage, however large it is, and probes would be written as tiny files.
-        let is_one_write = self.has_failed_set && !self.spans_several_calls();
-        if is_down || failed >= MIN_OUTAGE_RECORDS && !is_one_write {
-            self.opened.get_or_insert((tick, now));
-        }
+    pub(super) fn open(&mut self, tick: FailureTick, now: Instant) {
+        self.opened.get_or_insert((tick, now));
     }
 
-    /// Ends the pause if the check has started at `start_tick` or later, and counts towards the next pause from zero.
+    /// Ends a pause that has begun by `start_tick`, when the check started, and counts towards the next one from zero.
     /// The check knows neither of an outage that the handler reports, nor of a broken process.
     pub(super) fn on_check_passed(&mut self, start_tick: FailureTick) {
         let is_answered = self.last_symptom != FailureSymptom::Unavailable && !self.may_be_broken();
         if self.opened.take_if(|(tick, _)| is_answered && *tick <= start_tick).is_some() {
-            self.ungrouped = 0;
-            self.groups.clear();
+            self.failed.clear();
+            self.records_in_sets = 0;
             self.is_declared = false;
         }
     }
@@ -173,7 +181,7 @@ impl FunctionFailureStreak {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_every_record = self.records >= MIN_OUTAGE_RECORDS && self.spans_several_calls();
+        let fails_every_record = self.has_many_records && self.spans_several_calls();
         (is_paused || fails_every_record).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
@@ -188,14 +196,18 @@ mod tests {
     use tokio::time::Duration;
 
     use super::*;
+    use crate::engine::state::progress::{stage::StepId, tracker::RecordId};
+
+    fn streak(now: Instant) -> FunctionFailureStreak {
+        FunctionFailureStreak::new(UserFunction::Step(StepId::unique()), FailureTick(1), now)
+    }
 
     // B2
     #[test]
     fn an_older_call_ends_an_outage_only_in_its_first_second() {
         let start = Instant::now();
-        let mut streak = FunctionFailureStreak::new(FailureTick(5), start);
-        streak.record_failure(FailureSymptom::Unavailable, 1, &NackReason::Nacked, start);
-        streak.open_if_due(true, FailureTick(5), start);
+        let mut streak = streak(start);
+        streak.open(FailureTick(5), start);
         // When the call began, the milliseconds since the failure, and whether its success ends the outage.
         for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
             let now = start + Duration::from_millis(millis);
@@ -209,10 +221,13 @@ mod tests {
         let start = Instant::now();
         // The records that have panicked, those that have failed otherwise, the seconds since, and the verdict.
         for (panics, errors, seconds, is_broken) in [(10, 0, 15, true), (10, 0, 14, false), (9, 50, 999, false)] {
-            let mut streak = FunctionFailureStreak::new(FailureTick(1), start);
-            streak.record_failure(FailureSymptom::Error, errors, &NackReason::Nacked, start);
-            streak.record_failure(FailureSymptom::Panic, panics, &NackReason::Nacked, start);
-            streak.record_failure(FailureSymptom::Panic, 0, &NackReason::Nacked, start);
+            let mut streak = streak(start);
+            for (symptom, records) in [(FailureSymptom::Error, errors), (FailureSymptom::Panic, panics)] {
+                for offset in (0..records).chain(0..records) {
+                    let culprit = Culprit::Record(RecordKey { shard: 1, record_id: RecordId::new(1, offset) });
+                    streak.record(symptom, culprit, &NackReason::Nacked, start);
+                }
+            }
             assert_eq!(
                 streak.panics_for_every_record(start + Duration::from_secs(seconds)),
                 is_broken,

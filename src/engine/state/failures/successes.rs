@@ -1,8 +1,8 @@
 //! Defines which successes end a function's streak of failures, and so its pause (B2). The logic is pure.
 //!
 //! **Only a success of the same function does, in a call that started after the failure in question.** To order calls
-//! and failures, a subscription counts its failures on a logical clock, and each call records the [`FailureTick`] at
-//! which it starts.
+//! and failures, a subscription counts its failures on a logical clock, and each attempt records the
+//! [`FailureTick`] at which it starts.
 //!
 //! **The library can observe only the calls that it makes itself.** All other user code counts as one
 //! [`UserFunction::ManuallySettlingCode`] per stage. Its call for a record is taken to start at the delivery, which is
@@ -24,13 +24,6 @@ pub(crate) enum UserFunction {
     ManuallySettlingCode(ResequenceStage),
 }
 
-/// A call of the user's function by a library step.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct StepCall {
-    pub(crate) step: StepId,
-    pub(crate) start_tick: FailureTick,
-}
-
 /// A success reported to the breaker. Each variant holds the earliest tick at which the successful call can have
 /// started.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +34,6 @@ pub(crate) enum ObservedSuccess {
     ReachedStage(ResequenceStage, FailureTick),
     /// A whole record or an `AckSet` was acknowledged.
     Ack(FailureTick),
-}
-
-impl From<StepCall> for ObservedSuccess {
-    fn from(call: StepCall) -> Self {
-        Self::Call(UserFunction::Step(call.step), call.start_tick)
-    }
 }
 
 impl ObservedSuccess {
@@ -68,21 +55,14 @@ impl ObservedSuccess {
     }
 }
 
-/// The failure history of one record in one function.
+/// The earlier failures of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FailureHistory {
+    /// The function in which the record has failed last, and when it has first failed there.
     pub(crate) function: UserFunction,
     pub(super) first_failure: FailureTick,
-    /// The tick of the last failure that counted towards an outage.
-    pub(crate) last_failure: FailureTick,
-    /// Whether the record has failed as part of a whole batch, so that another record may be the cause (A7).
+    /// Whether the user has nacked it as part of a batch, so that another record may be the cause (A7).
     pub(crate) has_failed_in_batch: bool,
-}
-
-impl FailureHistory {
-    pub(super) fn new(function: UserFunction, tick: FailureTick) -> Self {
-        Self { function, first_failure: tick, last_failure: FailureTick::default(), has_failed_in_batch: false }
-    }
 }
 
 #[cfg(test)]

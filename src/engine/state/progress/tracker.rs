@@ -48,7 +48,6 @@ mod watermark;
 
 pub(crate) use crate::engine::state::progress::tracker::{
     checkpoint_hold::CheckpointHold,
-    newest_ack::{AckFrontier, AckedRecord},
     position_limit::{BlockingRecord, PositionLimit, RecordPosition},
     record_id::RecordId,
     watermark::Watermark,
@@ -123,7 +122,7 @@ impl Tracker {
             return true;
         }
         if self.entries.is_merge_due() {
-            self.entries.merge_settled(self.has_sets(), self.newest_ack.frontier.end_offset);
+            self.entries.merge_settled(self.has_sets(), self.newest_ack.end_offset);
         }
         true
     }
@@ -132,7 +131,7 @@ impl Tracker {
     fn advance_watermark(&mut self) {
         while let Some(TrackedRecord { last_offset, number, .. }) = self.entries.pop_settled() {
             let passed = self.watermark.replace(Watermark { end_offset: last_offset + 1, number });
-            if let Some(passed) = passed.filter(|passed| passed.end_offset == self.newest_ack.frontier.end_offset) {
+            if let Some(passed) = passed.filter(|passed| passed.end_offset == self.newest_ack.end_offset) {
                 self.newest_ack.passed_number = Some(passed.number);
             }
         }
@@ -252,7 +251,7 @@ impl Tracker {
         // lose it. So cap the watermark just before the first unconfirmed record.
         self.unconfirmed.get_or_insert_with(|| self.entries.cap_before(self.entries.len(), self.watermark.as_ref()));
         let record_id = self.deliver(number, arrived_at, now);
-        self.mark_acked(record_id, None);
+        self.mark_acked(record_id);
         self.settle(record_id);
         self.skipped_until = self.next_offset;
     }
@@ -487,13 +486,12 @@ impl Tracker {
         }
     }
 
-    /// Records that the record, or its `part`, is acknowledged or in an `AckSet`. Call this before the record is
+    /// Records that the record is acknowledged or in an `AckSet`. Call this before the record is
     /// settled, because settling discards its sequence number.
     #[inline]
-    pub(crate) fn mark_acked(&mut self, record_id: RecordId, part: Option<u64>) {
+    pub(crate) fn mark_acked(&mut self, record_id: RecordId) {
         if record_id.generation == self.generation && !record_id.is_probe() {
-            let frontier = AckFrontier { end_offset: record_id.offset + 1, part };
-            self.newest_ack.frontier = self.newest_ack.frontier.max(frontier);
+            self.newest_ack.end_offset = self.newest_ack.end_offset.max(record_id.offset + 1);
         }
     }
 
@@ -502,25 +500,21 @@ impl Tracker {
         self.newest_ack.passed_number = number;
     }
 
-    pub(crate) fn ack_frontier(&self) -> AckFrontier {
-        self.newest_ack.frontier
-    }
-
     /// Returns the offset after the newest acknowledged record of this generation, or 0 if there is none.
     pub(crate) fn acked_count(&self) -> u64 {
-        self.newest_ack.frontier.end_offset
+        self.newest_ack.end_offset
     }
 
     /// Returns the newest acknowledged record, if any is known.
-    pub(crate) fn newest_ack(&self) -> Option<AckedRecord> {
-        let AckFrontier { end_offset, part } = self.newest_ack.frontier;
+    pub(crate) fn newest_ack(&self) -> Option<ExtendedSequenceNumber> {
+        let end_offset = self.newest_ack.end_offset;
         let number = match &self.watermark {
             _ if end_offset == 0 => self.newest_ack.passed_number.as_ref()?,
             Some(watermark) if watermark.end_offset > end_offset => self.newest_ack.passed_number.as_ref()?,
             Some(watermark) if watermark.end_offset == end_offset => &watermark.number,
             _ => &self.entries[self.find_index(self.record_id(end_offset - 1))?].number,
         };
-        Some(AckedRecord { number: number.clone(), part })
+        Some(number.clone())
     }
 
     /// Returns the last record that the sink or an `AckSet` has accepted.

@@ -29,7 +29,7 @@ impl Shard {
     ) -> bool {
         self.with_lock(|inner| {
             if is_whole {
-                inner.tracker.mark_acked(record_id, None);
+                inner.tracker.mark_acked(record_id);
             }
             inner.tracker.join_set(record_id, sink, hold)
         })

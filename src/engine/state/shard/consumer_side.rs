@@ -271,7 +271,7 @@ impl Shard {
             let mut settled = SettleResult { count: 0, any_stale: false };
             for record_id in record_ids {
                 if is_acked {
-                    inner.tracker.mark_acked(*record_id, None);
+                    inner.tracker.mark_acked(*record_id);
                 }
                 if inner.tracker.settle(*record_id) {
                     settled.count += 1;

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::{
     engine::state::{
-        progress::tracker::{AckedRecord, Tracker},
+        progress::tracker::Tracker,
         shard::{
             consumer_side::DeliveryDecision,
             inner::{Shard, ShardInner},
@@ -140,12 +140,12 @@ impl Shard {
     }
 
     /// Returns the record with which a probe can show that the program works.
-    pub(crate) fn probe_record(&self) -> Option<AckedRecord> {
+    pub(crate) fn probe_record(&self) -> Option<ExtendedSequenceNumber> {
         self.with_lock(|inner| {
             if !self.context.settings.resumes_from_sink() {
                 return inner.tracker.newest_ack();
             }
-            record_before_sink(inner.term.as_ref()?, &inner.tracker).map(|number| AckedRecord { number, part: None })
+            record_before_sink(inner.term.as_ref()?, &inner.tracker)
         })
     }
 
@@ -185,5 +185,5 @@ impl ShardInner {
 /// so the record need not be the newest acknowledged one.
 fn record_before_sink(term: &LeaseTerm, tracker: &Tracker) -> Option<ExtendedSequenceNumber> {
     let marked = term.crashes.mark().and_then(|mark| mark.probe.clone());
-    marked.or_else(|| Some(tracker.newest_ack()?.number)).or_else(|| term.start_record().cloned())
+    marked.or_else(|| tracker.newest_ack()).or_else(|| term.start_record().cloned())
 }

@@ -2,18 +2,13 @@
 
 use tokio::time::Instant;
 
-use crate::engine::state::{
-    progress::tracker::{AckFrontier, RecordId},
-    shard::inner::Shard,
-};
+use crate::engine::state::{progress::tracker::RecordId, shard::inner::Shard};
 
 /// The lease under which a shard can deliver a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeLease {
     pub(crate) record_id: RecordId,
     pub(crate) epoch: u64,
-    /// Once the shard's frontier differs from this one, the probe could overwrite a newer value.
-    pub(crate) frontier: AckFrontier,
 }
 
 impl Shard {
@@ -21,19 +16,14 @@ impl Shard {
     pub(crate) fn probe_lease(&self, now: Instant) -> Option<ProbeLease> {
         let is_paused = self.is_paused();
         self.with_lock(|inner| {
-            let (generation, frontier) = (inner.tracker.generation(), inner.tracker.ack_frontier());
+            let generation = inner.tracker.generation();
             let term = inner.delivering_term(generation).filter(|term| !is_paused && term.timer.is_valid_at(now))?;
-            Some(ProbeLease { record_id: RecordId::for_probe(generation), epoch: term.held.epoch, frontier })
+            Some(ProbeLease { record_id: RecordId::for_probe(generation), epoch: term.held.epoch })
         })
     }
 
-    pub(crate) fn ack_frontier(&self) -> AckFrontier {
-        self.with_lock(|inner| inner.tracker.ack_frontier())
-    }
-
-    /// Records that a part of the record has been written, although the record is not settled yet.
-    pub(crate) fn on_part_acked(&self, record_id: RecordId, part: u64) {
-        self.with_lock(|inner| inner.tracker.mark_acked(record_id, Some(part)));
+    pub(crate) fn acked_count(&self) -> u64 {
+        self.with_lock(|inner| inner.tracker.acked_count())
     }
 
     /// Returns the number of records that the pipeline holds, apart from those in `AckSet`s.

@@ -8,7 +8,6 @@ use tokio::time::{Duration, Instant};
 use crate::{
     config::{position_sink::PositionSink, redelivery::NackReason, timing::SILENCE_LIMIT},
     engine::state::{
-        failures::{failing_shard::FailureSource, successes::UserFunction},
         progress::tracker::{BlockingRecord, RecordId},
         shard::{
             ack_set_retries::AckSetRetries,
@@ -92,17 +91,6 @@ impl Shard {
             context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, ?error, "{message}"
         );
-    }
-
-    /// Records that `function` returned `unavailable` for a record, and warns if the sink works for the other shards,
-    /// because such a result pauses them too (B2).
-    pub(crate) fn on_unavailable(&self, function: UserFunction, reason: &NackReason) {
-        let source = FailureSource { function, shard: self.serial, acked: self.with_lock(|inner| inner.counts.acked) };
-        let tick = self.context.breaker.current_tick();
-        let fails_alone = lock(&self.context.failing_shard).on_unavailable(source, tick, Instant::now());
-        if fails_alone {
-            self.context.warn_of_unavailable_shard(&self.id, reason);
-        }
     }
 
     fn is_sink_overloaded(&self, now: Instant) -> bool {
@@ -295,7 +283,7 @@ impl Shard {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
                 && (is_at_end || self.reached_bound(inner).is_some()),
-            outage: context.breaker.outage(),
+            outage: context.breaker.lock().outage(),
             user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
             exhausted_holder: if is_yielded_in_error { HeldBy::YieldedError } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,

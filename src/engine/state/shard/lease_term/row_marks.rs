@@ -176,5 +176,5 @@ fn newest_ack_mark(
     if tracker.acked_count() > end_offset || !settings.retries.has_attempt_limit() || settings.resumes_from_sink() {
         return None;
     }
-    QuietMark::acked(&tracker.newest_ack().filter(|newest| newest.number != *own)?.number, checkpoint, other)
+    QuietMark::acked(&tracker.newest_ack().filter(|newest| newest != own)?, checkpoint, other)
 }
