@@ -71,8 +71,8 @@ async fn main() -> anyhow::Result<()> {
     let schemas = GlueSchemas::new(move |id| look_up(glue.clone(), id));
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("glue").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").remember_acks();
-    let quakes = broker.subscribe(quakes.stop_after_rejections(100)).await?;
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").stop_after_rejections(100);
+    let quakes = broker.subscribe(quakes.sink_check(async || std::io::stdout().flush()).remember_acks()).await?;
     quakes.handle(32, async |quake| print(&schemas, quake.payload()).await).timeout(Duration::from_secs(10)).await?;
     Ok(())
 }

@@ -27,8 +27,13 @@ async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
     if place.is_empty() {
         return Err(HandlerError::reject("the quake has no place").into());
     }
-    // For a service, return `HandlerError::overloaded` at its rate limit, and `unavailable` while it is down.
+    // For a service, return `HandlerError::overloaded` at its rate limit.
     Ok(writeln!(std::io::stdout(), "a quake near {place}")?)
+}
+
+/// Tells an outage from a bad record. For a service, request its `/health`.
+async fn check() -> anyhow::Result<()> {
+    Ok(std::io::stdout().flush()?)
 }
 
 #[tokio::main]
@@ -38,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).close_on_signals().connect().await?;
     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
     let quakes = quakes.remember_acks(); // Keeps a deploy from repeating the records behind one that is retried.
-    let quakes = broker.subscribe(quakes).await?.decode_each(payload::json);
+    let quakes = broker.subscribe(quakes.sink_check(check)).await?.decode_each(payload::json);
     quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.
     Ok(())
 }

@@ -30,6 +30,11 @@ async fn look_up(order: &Delivery<Order>) -> anyhow::Result<(i64, String)> {
     Ok((order.payload().id, format!("customer {}", order.payload().customer)))
 }
 
+async fn check() -> anyhow::Result<()> {
+    // Ask that service for its health here. `PostgresSink` notices an outage of the database itself.
+    Ok(())
+}
+
 async fn insert(transaction: &Transaction<'_>, orders: &[Delivery<(i64, String)>]) -> anyhow::Result<()> {
     let (ids, names): (Vec<_>, Vec<_>) = orders.iter().map(|order| order.payload().clone()).unzip();
     let insert = "INSERT INTO orders (id, name) SELECT * FROM unnest($1, $2)";
@@ -44,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
     let broker = KinesisBroker::new().consumer("order-table").lease_store(leases.create_if_missing());
     let broker = broker.close_on_signals().connect().await?;
     let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").dead_letter_if_missing(1);
-    let orders = broker.subscribe(sink.resume(orders.stop_after_rejections(100))).await?;
+    let orders = broker.subscribe(sink.resume(orders.sink_check(check).stop_after_rejections(100))).await?;
     let rows = orders.decode_each(payload::json).map_retrying(64, look_up).timeout(Duration::from_secs(5));
     let written = sink.write(rows, insert).await;
     broker.shutdown().await?;

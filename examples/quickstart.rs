@@ -24,7 +24,7 @@ async fn main() -> anyhow::Result<()> {
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("archive").lease_store(leases).close_on_signals().connect().await?;
     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
-    let quakes = broker.subscribe(quakes.remember_acks()).await?;
+    let quakes = broker.subscribe(quakes.sink_check(check).remember_acks()).await?;
     let consumed = quakes
         .map(async |quake| {
             let quake = quake?;
@@ -49,7 +49,12 @@ async fn look_up(quake: &Delivery) -> anyhow::Result<String> {
 }
 
 async fn write(rows: &Batch<String>) -> anyhow::Result<()> {
-    // For a database, return `HandlerError::unavailable` while it is down, and `overloaded` at its rate limit.
+    // Make the write idempotent, as with `ON CONFLICT DO NOTHING`, because a crash repeats the last records.
     // The library only repeats the call, so your client must reconnect after an outage, as a pool does.
     Ok(rows.payloads().try_for_each(|row| writeln!(std::io::stdout(), "{row}"))?)
+}
+
+/// Tells an outage from a bad record, so it tests all that `look_up` and `write` call, as with `SELECT 1`.
+async fn check() -> anyhow::Result<()> {
+    Ok(std::io::stdout().flush()?)
 }

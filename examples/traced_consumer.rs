@@ -31,6 +31,10 @@ async fn work(event: &Delivery<serde_json::Value>) -> anyhow::Result<()> {
     Ok(())
 }
 
+async fn check() -> anyhow::Result<()> {
+    Ok(()) // Ask the service that `work` calls for its health here, so that its outage makes no dead letters.
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
@@ -38,7 +42,7 @@ async fn main() -> anyhow::Result<()> {
     let broker = KinesisBroker::new().consumer("event-log").lease_store(leases).owner_id("only");
     let broker = broker.close_on_signals().connect().await?;
     let events = KinesisStream::reliable("events").stop_after_rejections(100);
-    let events = events.dead_letter("events-dead").dead_letter_if_missing(1);
+    let events = events.dead_letter("events-dead").dead_letter_if_missing(1).sink_check(check);
     let events = broker.subscribe(events).await?.decode_each(payload::json);
     let traced = events.handle(64, async |event| work(event).instrument(continue_trace(event)).await);
     Ok(traced.timeout(Duration::from_secs(5)).await?)

@@ -1,6 +1,7 @@
 //! Posts each record of `quakes` to the HTTP service at `WEBHOOK_URL`, as fast as its rate limit allows, until Ctrl-C
 //! or SIGTERM. The program needs a DynamoDB table `leases` with the string key `leaseKey`. Records that the service
 //! rejects or keeps failing go to the stream `quakes-dead`. After a crash, the service can get a record twice.
+//! The service must answer `GET /health` with a success while it works, or no record that fails is ever set aside.
 //!
 //! ```toml
 //! anyhow = "1"
@@ -38,9 +39,18 @@ async fn post(client: &Client, url: &Url, quake: &Delivery) -> anyhow::Result<()
     }
 }
 
-async fn post_all(quakes: Subscription, url: Url) -> anyhow::Result<()> {
+async fn check(client: Client, url: Url) -> anyhow::Result<()> {
+    let status = client.get(url.join("/health")?).send().await.map_err(reqwest::Error::without_url)?.status();
+    anyhow::ensure!(status.is_success(), "/health answers {status}");
+    Ok(())
+}
+
+async fn post_all(broker: &ConnectedKinesisBroker, url: Url) -> anyhow::Result<()> {
     // A redirect can turn the POST into a GET, whose success would acknowledge a record that was not stored.
     let client = Client::builder().redirect(Policy::none()).build()?;
+    let service = (client.clone(), url.clone());
+    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").remember_acks();
+    let quakes = broker.subscribe(quakes.sink_check(move || check(service.0.clone(), service.1.clone()))).await?;
     quakes.handle(32, async |quake| post(&client, &url, quake).await).timeout(Duration::from_secs(10)).await?;
     Ok(())
 }
@@ -54,6 +64,5 @@ async fn main() -> anyhow::Result<()> {
     };
     let leases = kinesis_stream::DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("webhook").lease_store(leases).close_on_signals().connect().await?;
-    let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead").remember_acks();
-    post_all(broker.subscribe(quakes).await?, url).await
+    post_all(&broker, url).await
 }

@@ -64,7 +64,6 @@ async fn enrich(quake: Delivery, service: &Gazetteer, table: &Table) -> Result<O
             quake.ack();
             Ok(Some(id))
         }
-        // After a nack, the record would wait until another one has shown that the service works.
         Err(failure) if failure.is::<serde_json::Error>() => {
             quake.reject(format_args!("not an event: {failure}"));
             Ok(Some(id))
@@ -86,6 +85,7 @@ async fn run(Options { at_once, mut kinesis, dead_letter }: Options) -> Result<(
         .initial_position(KinesisPosition::latest())
         .retry_backoff(Duration::from_millis(200)..=Duration::from_secs(2))
         .dead_letter(dead_letter)
+        .max_attempts(u32::MAX) // Sets aside only what `enrich` rejects.
         .stop_after_rejections(100);
     // The subscription reads every record that is published after `subscribe` returned.
     let quakes = broker.subscribe(quakes).await?;

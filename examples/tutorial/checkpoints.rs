@@ -20,12 +20,17 @@ async fn ship(order: &Delivery<Order>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Stands for a request to the warehouse's `/health`.
+async fn check() -> anyhow::Result<()> {
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let leases = DynamoDbLeaseStore::new("leases")?;
     let broker = KinesisBroker::new().consumer("shipping").lease_store(leases).close_on_signals().connect().await?;
-    let orders = KinesisStream::reliable("orders").max_attempts(3).dead_letter("orders-dead");
+    let orders = KinesisStream::reliable("orders").max_attempts(3).dead_letter("orders-dead").sink_check(check);
     let orders = broker.subscribe(orders).await?;
     orders.decode_each(payload::json).handle(32, ship).timeout(Duration::from_secs(10)).await?;
     Ok(())

@@ -1,4 +1,4 @@
-//! The work on a record. Put yours into `work`.
+//! The work on a record. Put yours into `work`, and a test of what it calls into `check`.
 
 use std::{future, time::Duration};
 
@@ -60,4 +60,9 @@ impl Handler {
         }
         if contains(&self.fail_on) { Err("the work failed, as `--fail-on` demands".into()) } else { Ok(()) }
     }
+}
+
+/// Says whether what `work` calls is working, as with `SELECT 1`. While it fails, no record uses an attempt.
+pub(crate) async fn check() -> Result<(), Failure> {
+    Ok(())
 }

@@ -6,7 +6,10 @@ use clap::Parser;
 use kinesis_stream::{CloudWatchMetrics, DynamoDbLeaseStore, LeaseStore, PostgresLeaseStore, prelude::*};
 use kinesis_stream_support::{DynamoDb, Emulator, programs::Kinesis};
 
-use crate::{handler::Handler, timings::Timings};
+use crate::{
+    handler::{Handler, check},
+    timings::Timings,
+};
 
 const SHARDS: u32 = 4;
 
@@ -98,7 +101,7 @@ impl Options {
     }
 
     pub(crate) fn descriptor(&self) -> KinesisStream {
-        let mut stream = KinesisStream::reliable(self.kinesis.stream()).create_if_missing(SHARDS);
+        let mut stream = KinesisStream::reliable(self.kinesis.stream()).create_if_missing(SHARDS).sink_check(check);
         if let Some(dead_letter) = &self.dead_letter {
             stream = stream.dead_letter(&**dead_letter).dead_letter_if_missing(1).stop_after_rejections(100);
         }

@@ -61,6 +61,7 @@ async fn program() -> anyhow::Result<()> {
     let quakes = KinesisStream::reliable("quakes")
         .renew_interval(Duration::from_millis(500))
         .lease_ttl(Duration::from_millis(1_500))
+        .sink_check(|| ready(fs::metadata(".")))
         .dead_letter_with(|letter: DeadLetter| ready(append("letters", &id_of(letter.record().payload()).to_string())));
     if Path::new("archive").exists() {
         let archive = Archive::new(Arc::new(LocalFileSystem::new_with_prefix("archive")?), "");

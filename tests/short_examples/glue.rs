@@ -15,10 +15,7 @@ use kinesis_stream::{
 use kinesis_stream_support::{canned::aggregate, earthquakes};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::{
-    process::Command,
-    time::{Duration, sleep},
-};
+use tokio::process::Command;
 
 use crate::{
     pager::Pager,
@@ -112,20 +109,12 @@ async fn the_example_reads_every_value_of_two_schema_versions_and_sets_only_bad_
     let pager = Pager::with_shards("glue", 4).await;
     pager.kinesis.put_all("quakes", bad.iter().map(|(cause, data)| (*cause, data.to_vec()))).await;
     let (single, packed) = records.split_at(900);
-    let (late, single) = single.split_at(60);
     let aggregates = packed.chunks(25).map(|records| aggregate("packed", records.iter()));
     let stored = single.iter().map(|record| record.to_vec()).chain(aggregates);
     pager.kinesis.put_all("quakes", stored.enumerate().map(|(number, data)| (number.to_string(), data))).await;
 
     let example = pager.command().env("AWS_ENDPOINT_URL_GLUE", registry()).spawn().unwrap();
     let letters = async || pager.kinesis.records("quakes-dead", "shardId-000000000000").await;
-    // An unknown schema is a plain error, so its record is given up only if another succeeds before its last attempt.
-    for record in late {
-        if letters().await.len() < bad.len() {
-            sleep(Duration::from_secs(1)).await;
-        }
-        pager.kinesis.put_all("quakes", [("late", record.to_vec())]).await;
-    }
     eventually("all earthquakes are printed", async || pager.folder.lines("glue.out").len() >= expected.len()).await;
     eventually("the bad records are dead letters", async || letters().await.len() >= bad.len()).await;
     assert!(stop(example, Signal::TERM).await.success());

@@ -15,6 +15,7 @@ mod pipeline;
 mod process;
 mod quickstart;
 mod recipes;
+mod restarts;
 mod runs;
 #[expect(dead_code, reason = "these tests only restart a server")]
 #[path = "../integration/postgres/servers.rs"]

@@ -16,6 +16,7 @@ async fn main() -> anyhow::Result<()> {
     let mut quakes = KinesisStream::reliable("quakes");
     if std::fs::exists("dead-letters")? {
         quakes = quakes.dead_letter("quakes-dead").dead_letter_if_missing(1);
+        quakes = quakes.sink_check(|| trouble::meet("write", "the disk is full"));
     }
     let on_drop = if std::fs::exists("ack-on-drop")? { OnDrop::Ack } else { OnDrop::Redeliver };
     let quakes = broker.subscribe(quakes.on_drop(on_drop)).await?;

@@ -1,4 +1,5 @@
-//! The example `webhook` posts the earthquakes to a service behind the `limit_req` of nginx (B13).
+//! The example `webhook` posts the earthquakes to a service behind the `limit_req` of nginx (B13), and a service behind
+//! nginx is restarted (B3).
 
 use std::{
     collections::BTreeSet,
@@ -10,9 +11,12 @@ use std::{
 };
 
 use axum::{Router, extract::State, http::StatusCode, routing::post};
+use futures::FutureExt;
+use kinesis_stream::KinesisStream;
 use kinesis_stream_support::earthquakes;
 use rustix::process::Signal;
 use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     process::{Child, Command},
     time::Instant,
@@ -20,7 +24,8 @@ use tokio::{
 
 use crate::{
     pager::Pager,
-    process::{eventually, stop},
+    process::{Folder, eventually, stop},
+    restarts::{BAD, Consumer},
 };
 
 const QUAKES: usize = 1_707;
@@ -29,7 +34,7 @@ const QUAKES: usize = 1_707;
 const CONFIG: &str = r"
 daemon off;
 master_process off;
-pid nginx.pid;
+pid NAME.pid;
 events {}
 http {
     client_body_temp_path body;
@@ -37,6 +42,11 @@ http {
     proxy_temp_path proxy;
     scgi_temp_path scgi;
     uwsgi_temp_path uwsgi;
+    SERVER
+}
+";
+
+const LIMITED_PROXY: &str = r"
     log_format statuses $status;
     access_log statuses.log statuses;
     limit_req_zone $server_port zone=all:1m rate=50r/s;
@@ -47,8 +57,44 @@ http {
         add_header Retry-After $arg_retry_after always;
         location / { proxy_pass http://BACK; }
     }
-}
 ";
+
+/// Answers 502 while the service is down.
+const PROXY: &str = r"
+    access_log off;
+    server {
+        listen FRONT;
+        location / { proxy_pass http://unix:service.socket; }
+    }
+";
+
+/// A service whose log lists what it has stored.
+const LOGGING_SERVICE: &str = r"
+    access_log off;
+    log_format paths $uri;
+    server {
+        listen unix:service.socket;
+        location = /health { return 200; }
+        location = /BAD { return 500; }
+        location / { access_log stored.log paths; return 204; }
+    }
+";
+
+fn nginx(folder: &Folder, name: &str, server: &str) -> Child {
+    let config = format!("{name}.conf");
+    fs::write(folder.0.join(&config), CONFIG.replace("NAME", name).replace("SERVER", server)).unwrap();
+    let mut nginx = Command::new("nginx");
+    nginx.arg("-p").arg(&folder.0).args(["-c", &config, "-e", &format!("{name}.err")]);
+    nginx.current_dir(&folder.0).kill_on_drop(true).spawn().unwrap()
+}
+
+/// Starts a server that listens on `FRONT`, and returns that address.
+async fn proxy(folder: &Folder, server: &str) -> (Child, String) {
+    let front = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let nginx = nginx(folder, "proxy", &server.replace("FRONT", &front));
+    eventually("nginx listens", async || TcpStream::connect(&front).await.is_ok()).await;
+    (nginx, front)
+}
 
 #[derive(Default)]
 struct Service {
@@ -88,12 +134,7 @@ impl Scene {
         let router = Router::new().route("/", post(store)).with_state(Arc::clone(&service));
         tokio::spawn(axum::serve(listener, router).into_future());
 
-        let front = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        fs::write(pager.folder.0.join("nginx.conf"), CONFIG.replace("FRONT", &front).replace("BACK", &back)).unwrap();
-        let mut nginx = Command::new("nginx");
-        nginx.arg("-p").arg(&pager.folder.0).args(["-c", "nginx.conf", "-e", "nginx.err"]).kill_on_drop(true);
-        let nginx = nginx.spawn().unwrap();
-        eventually("nginx listens", async || TcpStream::connect(&front).await.is_ok()).await;
+        let (nginx, front) = proxy(&pager.folder, &LIMITED_PROXY.replace("BACK", &back)).await;
         Self { _nginx: nginx, pager, service, url: format!("http://{front}/"), start: Instant::now() }
     }
 
@@ -191,4 +232,37 @@ async fn with_retry_after_and_an_outage_only_a_malformed_record_becomes_a_dead_l
     scene.service.is_down.store(false, Relaxed);
     scene.pager.folder.line("only.err", "a record was rejected").await;
     assert_eq!(scene.finish(vec![instance]).await, ["malformed"]);
+}
+
+async fn request(address: String, method: &str, path: String) -> anyhow::Result<()> {
+    let (mut connection, mut response) = (TcpStream::connect(address).await?, String::new());
+    connection.write_all(format!("{method} /{path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    connection.read_to_string(&mut response).await?;
+    let status = response.split(' ').nth(1).unwrap_or_default();
+    anyhow::ensure!(status.starts_with('2'), "/{path} answers {status}");
+    Ok(())
+}
+
+// B3
+#[tokio::test]
+#[ignore = "needs nginx"]
+async fn over_a_restart_of_the_service_only_the_bad_record_becomes_a_dead_letter() {
+    let folder = Folder::new();
+    let start_service = || nginx(&folder, "service", &LOGGING_SERVICE.replace("BAD", &BAD.to_string()));
+    let service = start_service();
+    let (_proxy, front) = proxy(&folder, PROXY).await;
+    let checked = front.clone();
+    let check = move || request(checked.clone(), "GET", "health".into());
+    eventually("the service answers", async || check().await.is_ok()).await;
+    let write = move |id: u32| request(front.clone(), "POST", id.to_string()).boxed();
+    let mut consumer = Consumer::start(KinesisStream::reliable("quakes").sink_check(check), Arc::new(write)).await;
+
+    assert!(stop(service, Signal::TERM).await.success());
+    consumer.outlast_outage("/health answers 502").await;
+    let _service = start_service();
+    let expected = consumer.recover("answers 500").await;
+
+    let mut stored: Vec<u32> = folder.lines("stored.log").iter().map(|path| path[1..].parse().unwrap()).collect();
+    stored.sort_unstable();
+    assert_eq!(stored, expected);
 }

@@ -48,6 +48,8 @@ impl Traffic {
     /// A subscription that closes after so many seconds.
     async fn read_for(&self, seconds: u64) -> Subscription {
         let stream = KinesisStream::reliable("quakes").dead_letter_with(async |_| std::io::Result::Ok(()));
+        // One recipe reports its own outages, and the other has a sink that works for most tenants.
+        let stream = stream.sink_check(async || anyhow::Ok(()));
         let records = self.broker.subscribe(stream.remember_acks()).await.unwrap();
         self.runs.borrow_mut().push(records.stats_handle());
         records.close_on(sleep(Duration::from_secs(seconds)))

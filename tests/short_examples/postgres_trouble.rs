@@ -18,6 +18,10 @@ pub(crate) async fn insert(rows: Vec<&String>) -> anyhow::Result<()> {
     execute("INSERT INTO archived_quakes SELECT unnest($1::text[])", &[&rows]).await
 }
 
+pub(crate) async fn check() -> anyhow::Result<()> {
+    execute("SELECT 1", &[]).await
+}
+
 /// Does nothing without `DATABASE_URL`. A connection is not used again after an error.
 async fn execute(statement: &str, parameters: &[&(dyn ToSql + Sync)]) -> anyhow::Result<()> {
     let Ok(url) = env::var("DATABASE_URL") else { return Ok(()) };

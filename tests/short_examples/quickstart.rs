@@ -123,15 +123,9 @@ async fn a_record_whose_lookup_always_fails_is_set_aside_while_the_pipeline_goes
         program.begin(trouble);
         program.put("alice", 9_999..10_000).await;
         let example = program.start();
-        // Each attempt counts only if another record has succeeded since the previous one.
-        let mut good = 0;
-        while program.set_aside().await.is_empty() {
-            assert!(good < 120, "the record is not set aside");
-            program.put("bob", good..good + 1).await;
-            good += 1;
-            sleep(Duration::from_millis(500)).await;
-        }
-        program.written(0..good).await;
+        program.put("bob", 0..10).await;
+        program.written(0..10).await;
+        eventually("the record is set aside", async || !program.set_aside().await.is_empty()).await;
         program.logged(reason).await;
         assert!(stop(example, Signal::TERM).await.success());
         assert_eq!(program.set_aside().await, BTreeSet::from(["9999".to_owned()]));
@@ -236,15 +230,10 @@ async fn over_a_restart_of_postgres_and_a_second_instance_only_the_rows_that_vio
     other_folder.line(&format!("{TROUBLED}.err"), "opened the shard").await;
     server.control("start");
 
-    // Good rows keep arriving on both shards. Without them, a bad row would look like an outage for two minutes.
-    for some in quakes[1_200..].chunks(4) {
-        put(some).await;
-        if program.set_aside().await.len() < bad.len() {
-            sleep(Duration::from_millis(500)).await;
-        }
-    }
+    put(&quakes[1_200..]).await;
     let database = connect().await;
     eventually("all good rows are stored", async || stored(&database).await == good).await;
+    eventually("the bad rows are set aside", async || program.set_aside().await.len() >= bad.len()).await;
     for instance in [first, second] {
         assert!(stop(instance, Signal::TERM).await.success());
     }

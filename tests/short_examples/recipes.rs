@@ -44,6 +44,8 @@ mod bulk {
     #[tokio::test(start_paused = true)]
     async fn only_a_malformed_item_becomes_a_dead_letter() {
         let stream = KinesisStream::reliable("quakes").max_attempts(1).dead_letter_with(async |_| io::Result::Ok(()));
+        // The recipe reports its own outages.
+        let stream = stream.sink_check(async || anyhow::Ok(()));
         let (quakes, _) = testing::subscription(["a", "b", "c"]).stream(stream).await;
         let stats = quakes.stats_handle();
         let answers = [(429, vec![]), (200, vec![400, 201, 429]), (503, vec![]), (200, vec![201])];
@@ -131,14 +133,16 @@ mod by_drop {
     // A2, B3
     #[tokio::test(start_paused = true)]
     async fn filtered_records_do_not_hide_an_outage() {
-        let stream = quakes().dead_letter("quakes-dead");
+        let began = tokio::time::Instant::now();
+        let answer =
+            move || if began.elapsed() < Duration::from_mins(1) { Err(io::Error::other("down")) } else { Ok(()) };
+        let stream = quakes().dead_letter("quakes-dead").sink_check(move || future::ready(answer()));
         // Small reads spread the records over the outage.
         let records = ["strong", "weak"].repeat(996);
         let (quakes, verdicts) = testing::subscription(records).stream(stream.read_limit(4)).await;
-        let began = tokio::time::Instant::now();
         let alert = async |_: &[u8]| {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if began.elapsed() < Duration::from_mins(1) { Err(io::Error::other("down")) } else { Ok(()) }
+            answer()
         };
         alert_all(quakes, &alert).await.unwrap();
         assert_eq!(verdicts.dead_letters().len(), 0);

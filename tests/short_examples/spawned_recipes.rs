@@ -3,6 +3,7 @@
 #![expect(dead_code, reason = "these copies are only compiled")]
 #![expect(clippy::future_not_send, reason = "a recipe is `Send` if the client that it gets is")]
 
+#[derive(Clone)]
 struct Client(String);
 
 impl Client {
@@ -201,6 +202,9 @@ mod relay {
 
     impl Catalog for super::Client {
         async fn price(&self, _: &[u8]) -> std::io::Result<Vec<u8>> {
+            self.answer().await
+        }
+        async fn ping(&self) -> std::io::Result<()> {
             self.answer().await
         }
     }

@@ -125,13 +125,9 @@ fn the_pipeline_on_the_paused_clock_is_the_readmes_with_a_client() {
 }
 
 #[test]
-fn the_troubled_pager_is_the_readmes_program_with_more_lines_in_its_handler() {
-    let (_head, troubled) = include_str!("troubled_pager.rs").split_once("\n\n").unwrap();
-    let mut troubled: Vec<_> = troubled.lines().collect();
-    let handler = troubled.iter().position(|line| line.starts_with("async fn notify")).unwrap();
-    let body = troubled.iter().position(|line| line.contains("let place")).unwrap();
-    troubled.drain(handler + 1..body);
-    assert_eq!(troubled, code(PAGER).lines().collect::<Vec<_>>());
+fn the_troubled_pager_is_the_readmes_program_with_a_panic() {
+    let panic = "    assert!(quake.payload().place != \"Atlantis\", \"no such place\");\n";
+    assert_eq!(edited(&untroubled(code(include_str!("troubled_pager.rs"))), &[(panic, "")]), code(PAGER));
 }
 
 #[test]

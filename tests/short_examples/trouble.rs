@@ -1,4 +1,4 @@
-//! Trouble that a test causes for a copy of the README's pipeline, by files in its working directory.
+//! Trouble that a test causes for a copy of a program of the README, by files in its working directory.
 
 use tokio::{
     sync::Semaphore,

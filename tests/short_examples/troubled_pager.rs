@@ -1,5 +1,6 @@
 //! The README's pager, with a handler that panics for one place and whose downstream a test can take away.
 //! `text.rs` checks that it differs in nothing else.
+mod trouble;
 
 use std::{io::Write, time::Duration};
 
@@ -12,16 +13,19 @@ struct Quake {
 
 async fn notify(quake: &Delivery<Quake>) -> anyhow::Result<()> {
     assert!(quake.payload().place != "Atlantis", "no such place");
-    anyhow::ensure!(!std::fs::exists("downstream-is-away")?, "connection refused");
-    if std::fs::exists("downstream-hangs")? {
-        std::future::pending::<()>().await;
-    }
+    trouble::meet("downstream", "connection refused").await?;
     let place = &quake.payload().place;
     if place.is_empty() {
         return Err(HandlerError::reject("the quake has no place").into());
     }
-    // For a service, return `HandlerError::overloaded` at its rate limit, and `unavailable` while it is down.
+    // For a service, return `HandlerError::overloaded` at its rate limit.
     Ok(writeln!(std::io::stdout(), "a quake near {place}")?)
+}
+
+/// Tells an outage from a bad record. For a service, request its `/health`.
+async fn check() -> anyhow::Result<()> {
+    trouble::meet("downstream", "connection refused").await?;
+    Ok(std::io::stdout().flush()?)
 }
 
 #[tokio::main]
@@ -31,7 +35,7 @@ async fn main() -> anyhow::Result<()> {
     let broker = KinesisBroker::new().consumer("pager").lease_store(leases).close_on_signals().connect().await?;
     let quakes = KinesisStream::reliable("quakes").dead_letter("quakes-dead"); // Sets aside what keeps failing.
     let quakes = quakes.remember_acks(); // Keeps a deploy from repeating the records behind one that is retried.
-    let quakes = broker.subscribe(quakes).await?.decode_each(payload::json);
+    let quakes = broker.subscribe(quakes.sink_check(check)).await?.decode_each(payload::json);
     quakes.handle(32, notify).timeout(Duration::from_secs(10)).await?; // Cancels and retries a call that hangs.
     Ok(())
 }

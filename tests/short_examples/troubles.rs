@@ -71,7 +71,7 @@ async fn a_downstream_that_is_away_or_hangs_for_two_minutes_costs_no_dead_letter
         fs::remove_file(trouble).unwrap();
         finish(&pager, example, (0..2_400).collect(), 0).await;
     };
-    tokio::join!(outage("downstream-is-away"), outage("downstream-hangs"));
+    tokio::join!(outage("downstream-fails"), outage("downstream-hangs"));
 }
 
 // A15
@@ -82,14 +82,7 @@ async fn a_record_that_makes_the_handler_panic_costs_one_dead_letter() {
     let example = pager.start().await;
     let payload = |id| if id == 50 { json!({"place": "Atlantis"}).to_string() } else { quake(id) };
     pager.kinesis.put_all("quakes", (0..200).map(|id| (id.to_string(), payload(id)))).await;
-    // On a quiet shard, the record would wait for the next good one.
-    let (mut next, mut seconds) = (200, interval(Duration::from_secs(1)));
-    while letters(&pager).await.is_empty() && next < 260 {
-        seconds.tick().await;
-        put(&pager, next..next + 1).await;
-        next += 1;
-    }
-    let letters = finish(&pager, example, (0..next).filter(|id| *id != 50).collect(), 1).await;
+    let letters = finish(&pager, example, (0..200).filter(|id| *id != 50).collect(), 1).await;
     assert_eq!((letters[0].record().partition_key(), letters[0].reason()), (Some("50"), "panicked: no such place"));
     let line = pager.folder.line(&pager.log(), "ERROR").await;
     assert!(line.contains(letters[0].record().sequence_number().as_str()), "{line}");

@@ -2,12 +2,18 @@ use std::time::Duration;
 
 use kinesis_stream::prelude::*;
 
-trait Catalog {
+trait Catalog: Clone + Send + Sync + 'static {
     async fn price(&self, order: &[u8]) -> std::io::Result<Vec<u8>>;
+    fn ping(&self) -> impl Future<Output = std::io::Result<()>> + Send;
 }
 
 async fn relay(broker: &ConnectedKinesisBroker, catalog: &impl Catalog) -> Result<(), KinesisError> {
-    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").remember_acks();
+    let checked = catalog.clone();
+    let check = move || {
+        let catalog = checked.clone();
+        async move { catalog.ping().await }
+    };
+    let orders = KinesisStream::reliable("orders").dead_letter("orders-dead").sink_check(check).remember_acks();
     let orders = broker.subscribe(orders).await?;
     // With the default timeout, an outage of two minutes would end the relay.
     let sink = |stream| broker.publisher().sink(PublishTo::new(stream).delivery_timeout(Duration::from_hours(6)));

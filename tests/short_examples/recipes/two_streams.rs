@@ -31,6 +31,11 @@ impl Service<Refund> for Shop {
     }
 }
 
+/// Tells an outage from a bad record. For a service, request its `/health`.
+async fn check() -> anyhow::Result<()> {
+    Ok(std::io::stdout().flush()?)
+}
+
 async fn consume<T: serde::de::DeserializeOwned>(
     broker: &ConnectedKinesisBroker,
     stop: &CancellationToken,
@@ -38,7 +43,7 @@ async fn consume<T: serde::de::DeserializeOwned>(
     service: &impl Service<T>,
 ) -> Result<(), KinesisError> {
     let _guard = stop.clone().drop_guard(); // Cancels the token when this function returns, also after an error.
-    let stream = KinesisStream::reliable(name).dead_letter(format!("{name}-dead")).remember_acks();
+    let stream = KinesisStream::reliable(name).dead_letter(format!("{name}-dead")).sink_check(check).remember_acks();
     let records = broker.subscribe(stream).await?.close_on(stop.clone().cancelled_owned());
     let call = async |record: &Delivery<T>| service.call(record.payload()).await;
     records.decode_each(payload::json).handle(32, call).timeout(Duration::from_secs(10)).await
