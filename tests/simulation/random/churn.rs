@@ -81,6 +81,13 @@ impl Churn {
         }
     }
 
+    /// Puts up to `most` bad records with random keys. They may be the first or the last records of their shards.
+    pub(crate) fn put_bad(&self, rng: &mut Rng, most: u64) {
+        let before = lock(&self.oracle).lengths();
+        (0..=rng.below(most)).for_each(|_| self.put_one(rng));
+        lock(&self.oracle).add_bad_since(&before);
+    }
+
     /// Puts a record with a random key.
     pub(crate) fn put_one(&self, rng: &mut Rng) {
         let user_records = if self.aggregates { 1 + rng.index(5) } else { 1 };

@@ -6,7 +6,12 @@ use tokio::time::Duration;
 
 use kinesis_stream_seeds::Rng;
 
-use super::worker::Worker;
+use super::{
+    attempts::DEFAULT_MAX_ATTEMPTS,
+    outages::{Check, Checker, Outages},
+    shortcut::{Shortcut, Shortcuts},
+    worker::Worker,
+};
 use crate::{
     position::KinesisPosition,
     simulation::{
@@ -19,9 +24,6 @@ use crate::{
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
 };
-
-/// The attempts of a record if there are dead letters.
-const DEFAULT_MAX_ATTEMPTS: u32 = 5;
 
 /// Whether somebody restarts an instance that has stalled at a record without a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,8 @@ pub(crate) struct Consumers {
     ttls: &'static [u64],
     max_attempts: Option<u32>,
     pub(crate) has_dead_letters: bool,
+    shortcut: Option<Shortcut>,
+    outages: Arc<Outages>,
 }
 
 impl Consumers {
@@ -50,6 +54,8 @@ impl Consumers {
             ttls: rng.pick::<&[u64]>(&[&[10], &[10], &[10, 15, 30]]),
             max_attempts,
             has_dead_letters: rng.one_in(2) || max_attempts.is_some() && operator == Operator::Absent,
+            shortcut: Shortcut::draw(rng),
+            outages: Arc::clone(&lock(oracle).outages),
         };
         lock(oracle).max_attempts = max_attempts.or(consumers.has_dead_letters.then_some(DEFAULT_MAX_ATTEMPTS));
         consumers
@@ -73,9 +79,14 @@ impl Consumers {
         stream
     }
 
+    /// The check of one instance. Without dead letters it may have none.
+    pub(crate) fn checker(&self, rng: &mut Rng) -> Arc<Checker> {
+        Checker::new((self.has_dead_letters || rng.one_in(2)).then(|| Check::draw(rng)), &self.outages)
+    }
+
     /// The subscription of one instance, and how long its leases live.
-    pub(crate) fn stream(&self, rng: &mut Rng) -> (KinesisStream, Duration) {
-        let stream = self.descriptor(rng);
+    pub(crate) fn stream(&self, rng: &mut Rng, checker: &Arc<Checker>) -> (KinesisStream, Duration) {
+        let stream = checker.attach(self.descriptor(rng));
         let ttl = seconds(*rng.pick(self.ttls));
         let mut stream = stream
             .lease_ttl(ttl)
@@ -90,10 +101,18 @@ impl Consumers {
     }
 
     /// The worker of one instance. Now and then it pauses for up to `max_pause` milliseconds.
-    pub(crate) fn worker(rng: &mut Rng, oracle: &Arc<Mutex<Oracle>>, max_pause: u64) -> Worker {
+    pub(crate) fn worker(
+        &self,
+        rng: &mut Rng,
+        oracle: &Arc<Mutex<Oracle>>,
+        checker: Arc<Checker>,
+        max_pause: u64,
+    ) -> Worker {
         Worker {
             rng: Rng(rng.below(u64::MAX)),
             oracle: Arc::clone(oracle),
+            checker,
+            shortcuts: Shortcuts::new(self.shortcut),
             table: None,
             never_gives_back: rng.one_in(3),
             max_pause,

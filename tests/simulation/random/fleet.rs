@@ -199,7 +199,8 @@ impl Fleet {
     /// Starts a process. `start_at` overrides its checkpoints.
     fn start(&mut self, owner: String, most: usize, start_at: Option<KinesisPosition>) {
         let rng = &mut self.rng;
-        let (mut stream, ttl) = self.consumers.stream(rng);
+        let checker = self.consumers.checker(rng);
+        let (mut stream, ttl) = self.consumers.stream(rng, &checker);
         stream = stream.drain_timeout(*rng.pick(&[seconds(2), seconds(5), seconds(30)]));
         if let Some(position) = start_at {
             stream = stream.start_at(position);
@@ -209,7 +210,7 @@ impl Fleet {
             self.refusing.insert(owner.clone());
         }
         let max_pause = *rng.pick(&[0, 0, 40_000]);
-        let worker = Consumers::worker(rng, &self.oracle, max_pause);
+        let worker = self.consumers.worker(rng, &self.oracle, checker, max_pause);
         let speed = if self.clock_rates == ClockRates::Even { 1_000 } else { 900 + rng.below(201) };
         let table_rng = Rng(rng.below(u64::MAX));
         let node = Node::start(
@@ -327,7 +328,7 @@ fn deciles(mut times: Vec<u64>) -> Vec<u64> {
     (1..=10).filter_map(|tenth| times.get(last * tenth / 10).copied()).collect()
 }
 
-// A1, A3, A7, E2 to E5, H1 to H6, L6, L9, R8, R13
+// A1, A3, A7, B3, E2 to E5, H1 to H6, L6, L9, R8, R13
 #[test]
 fn a_fleet_loses_no_record_repeats_only_uncovered_ones_shares_evenly_and_keeps_order() {
     let (mut total, mut recovery) = (Counts::default(), [const { Vec::new() }; 3]);

@@ -127,6 +127,8 @@ impl Fleet {
     fn stream(&mut self) -> KinesisStream {
         let stream = if self.from_the_tip { latest() } else { horizon() };
         let stream = if self.rng.one_in(4) { stream.fan_out(FanOut::registered("moves")) } else { stream };
+        // The sink of this fleet has no outages.
+        let stream = if self.rng.one_in(2) { stream.sink_check(async || anyhow::Ok(())) } else { stream };
         stream.read_limit(*self.rng.pick(&[2, 20])).drain_timeout(seconds(3)).retry_backoff(millis(100)..=seconds(1))
     }
 

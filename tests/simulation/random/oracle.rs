@@ -7,9 +7,9 @@
 //! - A record is delivered again only if it was given back, or under a new lease whose checkpoint does not cover it.
 //! - A checkpoint never moves back and never passes a record that is not settled. A released lease covers every record
 //!   that was settled. A record whose commit returned `Stored` is covered, under one epoch.
-//! - A record counts as settled, too, once it is a dead letter. Then it was given back as often as the subscription
-//!   allows. An error settles nothing.
-//! - An outage makes no dead letter, and a probe repeats only a settled record.
+//! - A record counts as settled, too, once it is a dead letter. Then it has failed `max_attempts` times under one
+//!   lease, apart from outages that the check can see. It never has more counted calls. An error settles nothing.
+//! - A probe repeats only an acknowledged record, and only after leases have ended without progress.
 //! - A checkpoint is reported as lost only if the service no longer keeps it, and only once under each lease.
 //! - Epochs grow by one, and an old epoch writes nothing. An instance takes a lease from another one only after the
 //!   lease stood still for its time to live. From then on the old owner delivers nothing.
@@ -18,11 +18,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     env,
     hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
     thread,
 };
 
 use kinesis_stream_seeds::Rng;
 
+use self::ordeal::OpenRecord;
+use super::outages::{Checker, Outages};
 use crate::simulation::model::clock::Clock;
 
 use crate::types::{commit::Commit, extended_sequence_number::ExtendedSequenceNumber, id::ShardId};
@@ -35,7 +38,7 @@ mod ordeal;
 mod recorded_table;
 mod replay;
 
-pub(crate) use self::{counts::Counts, ordeal::Ordeal, recorded_table::RecordedTable};
+pub(crate) use self::{counts::Counts, recorded_table::RecordedTable};
 
 /// How many entries of its log a run prints.
 const LOG: &str = "KINESIS_STREAM_LOG";
@@ -77,7 +80,7 @@ pub(crate) struct Oracle {
     pub(crate) faults_are_over: bool,
     /// Workers do not pause between records, so that a record waits for the library alone.
     pub(crate) workers_are_quick: bool,
-    pub(crate) ordeal: Option<Ordeal>,
+    pub(crate) outages: Arc<Outages>,
 }
 
 /// The true state of one shard.
@@ -86,6 +89,8 @@ struct ShardModel {
     parents: Vec<String>,
     closed: bool,
     records: Vec<RecordModel>,
+    /// The records that the sink always refuses.
+    bad: BTreeSet<usize>,
     settled: BTreeSet<usize>,
     /// How many records from the front are settled.
     run: usize,
@@ -102,6 +107,9 @@ struct ShardModel {
     alive_at: u64,
     ttl: u64,
     epochs: BTreeMap<u64, Term>,
+    /// The most leases in a row that have ended before the checkpoint moved, and the length of the current row.
+    most_idle_leases: usize,
+    idle_leases: usize,
     /// The epoch under which each record's commit returned `Stored`.
     commits: BTreeMap<usize, u64>,
     /// How often each instance reported each checkpoint as lost.
@@ -145,8 +153,7 @@ struct Term {
     /// The records that it may pass over, and the first one that it did.
     remembered: BTreeSet<usize>,
     first_passed: Option<usize>,
-    /// The deliveries that are not settled: how often each record was delivered, and whether it was given back.
-    open: BTreeMap<usize, (u32, bool)>,
+    open: BTreeMap<usize, OpenRecord>,
     /// Records that became dead letters, while the answer to that write is under way.
     unanswered: BTreeSet<usize>,
     /// The end was stored before this epoch.
@@ -188,6 +195,7 @@ impl Oracle {
             models: shards.iter().map(|shard| ((*shard).to_owned(), ShardModel::default())).collect(),
             keys: (0..keys).map(key).collect(),
             counts: Counts { shards: shards.len(), ..Counts::default() },
+            outages: Outages::new(clock.clone()),
             clock,
             skew: ClockSkew::default(),
             max_attempts: None,
@@ -199,7 +207,6 @@ impl Oracle {
             fingerprint: DefaultHasher::new(),
             faults_are_over: false,
             workers_are_quick: false,
-            ordeal: None,
         }
     }
 
@@ -264,7 +271,7 @@ impl Oracle {
     }
 
     /// Notes the delivery of a record.
-    pub(crate) fn delivered(&mut self, (shard, index): &RecordRef, epoch: u64, attempt: u32) {
+    pub(crate) fn delivered(&mut self, (shard, index): &RecordRef, epoch: u64, attempt: u32, checker: &Arc<Checker>) {
         let at = self.clock.millis();
         (at, shard, index, epoch, attempt).hash(&mut self.fingerprint);
         let what = format!("{shard}{index}, epoch {epoch}, attempt {attempt}, at {at} ms");
@@ -303,8 +310,8 @@ impl Oracle {
         let Some(current) = model.epochs.get_mut(&epoch) else {
             return self.violations.push(format!("{what}: no such lease"));
         };
-        // A failed attempt is repeated without counting if the record was postponed, or the sink may be down.
-        if current.open.get(index) == Some(&(attempt, true)) {
+        // An attempt is repeated without counting if the record was postponed, or the sink was down.
+        if current.open.get(index).is_some_and(|open| open.is_given_back && attempt <= open.attempt + 1) {
             self.counts.redeliveries += 1;
         } else if attempt == 1 {
             self.counts.repeats += usize::from(!first_time);
@@ -318,23 +325,13 @@ impl Oracle {
             }
             current.next = index + 1;
         } else {
-            self.counts.redeliveries += 1;
-            if current.open.get(index) != Some(&(attempt - 1, true)) {
-                self.violations.push(format!("{what}: it was not given back: {:?}", current.open.get(index)));
-            }
+            self.violations.push(format!("{what}: it was not given back: {:?}", current.open.get(index)));
         }
         if self.max_attempts.is_some_and(|max| attempt > max) {
             self.violations.push(format!("{what}: it has {:?} attempts", self.max_attempts));
         }
-        current.open.insert(*index, (attempt, false));
-    }
-
-    /// Notes that a record is about to be given back.
-    pub(crate) fn given_back(&mut self, (shard, index): &RecordRef, epoch: u64) {
-        let term = self.models.get_mut(shard).unwrap().epochs.get_mut(&epoch);
-        if let Some((_, is_back)) = term.and_then(|term| term.open.get_mut(index)) {
-            *is_back = true;
-        }
+        let open = current.open.entry(*index).or_insert_with(|| OpenRecord::new(checker));
+        (open.attempt, open.is_given_back) = (attempt, false);
     }
 
     /// Notes that a record is about to be settled.

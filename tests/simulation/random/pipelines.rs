@@ -10,15 +10,17 @@
 //! 4. What the pipeline holds stays within the documented bounds.
 //! 5. If a record keeps failing or holds up an exactly-once sink, then within 30 s health is not ok, and the log names
 //!    the shard and the reason ([`obstruction`]).
-//! 6. No record is given up that no function has failed. That includes one which was postponed, or has failed only in
-//!    an outage, however long. Bad records at the end of a shard are given up ([`ordeal`]). A panic ends a pipeline
-//!    only as A15 says.
+//! 6. A record is given up only if it is rejected, or has failed `max_attempts` times under one lease. Postponements do
+//!    not count, and neither do failures in an outage that the check can see. A bad record gets no more calls than
+//!    that, and is given up wherever it is ([`ledger`], [`ordeal`]). A panic ends a pipeline only as A15 says.
 //! 7. After a signal, each subscription is over within its drain and 5 s, and so is each sink of the library.
 //! 8. A [`relay`] sends nothing without its lease. If its steps keep the order, so do the first copies of each key.
 //! 9. `process_chunks` runs one call at a time, and only for rows whose lease it holds. No position of a chunk passes
 //!    a row that the sink lacks ([`chunk_sinks`]).
 //! 10. Under one lease, the library's endings write in the order that the program has asked for: that of the shard
 //!     behind a resequencer, and that of each key behind `map_retrying`.
+//! 11. An acknowledged record is delivered again only under a new lease, after a seek or a rewind, or as the probe of a
+//!     crash search ([`source`]).
 //!
 //! `KINESIS_STREAM_SEEDS=7` plays one seed, `KINESIS_STREAM_SEEDS=0..2000` a range. `KINESIS_STREAM_LOG=100`
 //! prints the last 100 entries of the log of each run. A seed replays exactly.
@@ -36,6 +38,7 @@ mod database;
 mod endings;
 mod fleet;
 mod item;
+mod ledger;
 mod lockstep;
 mod node;
 mod obstruction;

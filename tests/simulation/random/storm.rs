@@ -106,7 +106,8 @@ impl Storm {
         if self.rng.one_in(4) {
             delay_first_iterators(&mut self.rng, &instance.service.script);
         }
-        let (stream, _) = self.consumers.stream(&mut self.rng);
+        let checker = self.consumers.checker(&mut self.rng);
+        let (stream, _) = self.consumers.stream(&mut self.rng, &checker);
         let stream = match self.reads {
             Reads::FanOut if !self.rng.one_in(4) => stream.fan_out(FanOut::registered("storm")),
             _ => stream,
@@ -114,7 +115,7 @@ impl Storm {
         let begun = Instant::now();
         let subscription = instance.subscribe(stream).await;
         assert!(begun.elapsed() <= LONGEST_START, "subscribe took {:?}", begun.elapsed());
-        let worker = Consumers::worker(&mut self.rng, &self.oracle, 0);
+        let worker = self.consumers.worker(&mut self.rng, &self.oracle, checker, 0);
         let closer = subscription.closer();
         self.nodes.push(Node { instance, closer, worker: tokio::spawn(worker.work(subscription)) });
     }
@@ -171,6 +172,8 @@ impl Storm {
                 inject_outage(&mut self.rng, &service.script, &table.script);
             }
             24 if self.rng.one_in(4) => self.outlive_iterators().await,
+            25 => lock(&self.oracle).begin_outage(self.rng.below(15_000)),
+            26 if self.consumers.has_dead_letters => self.churn.put_bad(&mut self.rng, 3),
             _ => {}
         }
         sleep(millis(self.rng.below(3_000))).await;
@@ -202,7 +205,7 @@ impl Storm {
         let begun = Instant::now();
         self.churn.heal();
         self.spoilt.mend_all();
-        lock(&self.oracle).faults_are_over = true;
+        lock(&self.oracle).end_faults();
         for node in &self.nodes {
             node.instance.service.script.heal();
             node.instance.table.script.heal();
@@ -254,7 +257,7 @@ fn play(seed: u64, reads: Reads) -> Outcome {
     runtime.block_on(run(seed, reads))
 }
 
-// A1, A3, A7, E2, E3, H1 to H6, R8, R12, R13
+// A1, A3, A7, B3, E2, E3, H1 to H6, R8, R12, R13
 #[test]
 fn a_storm_loses_no_record_repeats_only_uncovered_ones_and_keeps_order() {
     play_all(Reads::Polling);

@@ -16,7 +16,11 @@ use crate::{
             harness::{millis, seconds},
             network::NetworkedTable,
         },
-        random::oracle::{Oracle, RecordRef, record_ref},
+        random::{
+            oracle::{Oracle, RecordRef, record_ref},
+            outages::Checker,
+            shortcut::{KINDS, Shortcuts},
+        },
     },
     subscription::Subscription,
     util::mutex::lock,
@@ -26,6 +30,8 @@ use crate::{
 pub(crate) struct Worker {
     pub(crate) rng: Rng,
     pub(crate) oracle: Arc<Mutex<Oracle>>,
+    pub(crate) checker: Arc<Checker>,
+    pub(crate) shortcuts: Shortcuts,
     /// The table that knows the deadline of each lease.
     pub(crate) table: Option<Arc<NetworkedTable>>,
     /// It never gives a record back.
@@ -38,10 +44,11 @@ pub(crate) struct Worker {
 
 impl Worker {
     pub(crate) async fn work(mut self, subscription: Subscription) {
-        let (oracle, table) = (Arc::clone(&self.oracle), self.table.clone());
+        let (oracle, table, checker) = (Arc::clone(&self.oracle), self.table.clone(), Arc::clone(&self.checker));
         let owner = subscription.stats().owner;
         let yields_handled_errors = subscription.context().settings.yields_handled_errors;
-        let observe = move |item: Result<&Delivery, &KinesisError>| observe(&oracle, &owner, table.as_deref(), item);
+        let observe =
+            move |item: Result<&Delivery, &KinesisError>| observe(&oracle, &owner, &checker, table.as_deref(), item);
         let items = if yields_handled_errors {
             subscription.boxed()
         } else {
@@ -60,7 +67,9 @@ impl Worker {
             match timeout(seconds(5), batches.next()).await {
                 Ok(None) => break,
                 Ok(Some(Ok(batch)))
-                    if batch.len() > 1 && self.rng.one_in(3) && batch.iter().all(|it| self.writes(it)) =>
+                    if batch.len() > 1
+                        && self.rng.one_in(3)
+                        && batch.iter().all(|it| !it.is_probe() && self.writes(it)) =>
                 {
                     commit(&self.oracle, batch).await;
                 }
@@ -82,10 +91,21 @@ impl Worker {
         }
     }
 
-    /// Whether the sink takes this record now.
-    fn writes(&self, delivery: &Delivery) -> bool {
-        let oracle = lock(&self.oracle);
-        !delivery.is_probe() && !oracle.is_down() && !oracle.is_bad(&record(delivery))
+    /// Whether the handler succeeds for this record now, with or without a call on the sink.
+    fn writes(&mut self, delivery: &Delivery) -> bool {
+        let (oracle, record) = (lock(&self.oracle), record(delivery));
+        let (kind, now) = (record.1 % KINDS, oracle.clock.millis());
+        if oracle.is_bad(&record) {
+            return false;
+        }
+        if self.shortcuts.skips(kind, oracle.is_settled(&record), now) {
+            return true;
+        }
+        if oracle.outages.is_down() {
+            return false;
+        }
+        self.shortcuts.called(kind, now);
+        true
     }
 
     fn faults_are_over(&self) -> bool {
@@ -110,22 +130,21 @@ impl Worker {
     async fn settle(&mut self, delivery: Delivery) {
         let (record, epoch) = (record(&delivery), delivery.epoch());
         if delivery.is_probe() {
-            let is_down = lock(&self.oracle).is_down();
-            let fails = is_down || !self.faults_are_over() && self.rng.one_in(5);
+            let fails = !self.writes(&delivery) || !self.faults_are_over() && self.rng.one_in(5);
             return if fails { delivery.nack() } else { delivery.ack() };
         }
         if !self.writes(&delivery) {
-            lock(&self.oracle).given_back(&record, epoch);
+            lock(&self.oracle).failed(&record, epoch);
             return delivery.nack();
         }
         match self.rng.below(10) {
             n @ 0..2 if !self.never_gives_back && !self.faults_are_over() => {
-                lock(&self.oracle).given_back(&record, epoch);
-                match n {
-                    0 if self.rng.one_in(3) => delivery.nack_after(millis(self.rng.below(3_000))),
-                    0 => delivery.nack(),
-                    _ => drop(delivery),
+                if n == 0 && self.rng.one_in(3) {
+                    lock(&self.oracle).postponed(&record, epoch);
+                    return delivery.nack_after(millis(self.rng.below(3_000)));
                 }
+                lock(&self.oracle).failed(&record, epoch);
+                if n == 0 { delivery.nack() } else { drop(delivery) }
             }
             2 => commit(&self.oracle, Batch::from_iter([delivery])).await,
             3 => {
@@ -150,7 +169,7 @@ impl Drop for Held {
     fn drop(&mut self) {
         let mut oracle = lock(&self.oracle);
         let deliveries = self.deliveries.iter().filter(|delivery| !delivery.is_probe());
-        deliveries.for_each(|delivery| oracle.given_back(&record(delivery), delivery.epoch()));
+        deliveries.for_each(|delivery| oracle.failed(&record(delivery), delivery.epoch()));
     }
 }
 
@@ -171,6 +190,7 @@ async fn commit(oracle: &Mutex<Oracle>, batch: Batch) {
 fn observe(
     oracle: &Mutex<Oracle>,
     owner: &str,
+    checker: &Arc<Checker>,
     table: Option<&NetworkedTable>,
     item: Result<&Delivery, &KinesisError>,
 ) {
@@ -179,7 +199,7 @@ fn observe(
         Ok(delivery) if delivery.is_probe() => oracle.probed(&record(delivery), delivery.epoch()),
         Ok(delivery) => {
             let record = record(delivery);
-            oracle.delivered(&record, delivery.epoch(), delivery.attempt());
+            oracle.delivered(&record, delivery.epoch(), delivery.attempt(), checker);
             if let Some(late) = table.and_then(|table| table.lateness(&record.0, delivery.epoch())) {
                 oracle.violation(format!("{record:?} is delivered {late:?} past the deadline"));
             }

@@ -9,7 +9,7 @@ use crate::util::mutex::lock;
 
 impl Fleet {
     pub(super) fn step(&mut self) {
-        match self.rng.below(29) {
+        match self.rng.below(31) {
             0..7 => self.churn.put(&mut self.rng),
             7..9 => self.churn.reshard(&mut self.rng),
             9..13 => self.break_something(),
@@ -33,6 +33,8 @@ impl Fleet {
             25 => take_table_away(&mut self.rng, self.nodes.iter().map(|node| &node.table.script)),
             26 => spoil_a_row(&mut self.rng, &self.rows.spoilt(), &lock(&self.oracle).open_shards()),
             27 => self.churn.change_retention(&mut self.rng),
+            28 => lock(&self.oracle).begin_outage(self.rng.below(15_000)),
+            29 if self.consumers.has_dead_letters => self.churn.put_bad(&mut self.rng, 3),
             _ => {}
         }
         if self.nodes.is_empty() {
@@ -92,6 +94,7 @@ impl Fleet {
         let Some(n) = self.any() else { return };
         let until = self.clock.millis() + self.rng.below(40_000);
         self.nodes[n].host.stopped_until = until;
+        lock(&self.oracle).outages.process_is_stopped();
         self.note(&format!("{} is stopped until {until} ms", self.nodes[n].owner));
         if self.rng.one_in(20) {
             let owner = self.nodes[n].owner.clone();

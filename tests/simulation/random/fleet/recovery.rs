@@ -19,7 +19,7 @@ impl Fleet {
         self.churn.heal();
         self.rows.spoilt().mend_all();
         self.lag = self.lag.min(50);
-        lock(&self.oracle).faults_are_over = true;
+        lock(&self.oracle).end_faults();
         self.nodes.iter_mut().for_each(Node::heal);
         self.leaving.iter_mut().for_each(|(node, _)| node.heal());
         let refusing = std::mem::take(&mut self.refusing);

@@ -46,6 +46,8 @@ impl Oracle {
             ended: model.ended,
         };
         model.epochs.insert(lease.epoch, epoch);
+        model.most_idle_leases = model.most_idle_leases.max(model.idle_leases);
+        model.idle_leases += 1;
     }
 
     /// Notes a write by a holder and checks that it still holds the lease. Returns the shard.
@@ -113,6 +115,9 @@ impl Oracle {
                 wrong.push(format!("{what}: the shard is open"));
             }
             (model.ended, model.wanted_by) = (true, None);
+        }
+        if upto > model.covered {
+            model.idle_leases = 0;
         }
         model.covered = upto;
         self.violations.append(&mut wrong);

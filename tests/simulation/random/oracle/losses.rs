@@ -53,33 +53,30 @@ impl Oracle {
     }
 
     /// Notes that a record became a dead letter.
-    fn spent(&mut self, record @ (shard, index): &RecordRef) {
-        self.check_verdict(record);
+    fn spent(&mut self, (shard, index): &RecordRef) {
         self.log.push(format!("{shard}{index} is spent at {} ms", self.clock.millis()));
         let max = self.max_attempts;
         let model = self.models.get_mut(shard).unwrap();
         let mut was_given_back = false;
         for term in model.epochs.values_mut() {
-            let is_spent = term.open.get(index).is_some_and(|(attempt, back)| *back && Some(*attempt) == max);
-            if is_spent {
+            if term.open.get(index).is_some_and(|open| open.may_be_spent(max)) {
                 term.open.remove(index);
                 was_given_back = true;
             }
         }
         // A response that was lost makes a second dead letter.
         if !was_given_back && !model.settled.contains(index) {
-            self.violations.push(format!("{shard}{index} is spent, and was not given back {max:?} times"));
+            self.violations.push(format!("{shard}{index} is spent, and has not failed {max:?} times outside outages"));
         }
         model.settle(*index);
     }
 
     /// Notes that a subscription has yielded a record in an error, which leaves the record unsettled.
-    pub(crate) fn left_unsettled(&mut self, by: &str, record @ (shard, index): &RecordRef) {
-        self.check_verdict(record);
+    pub(crate) fn left_unsettled(&mut self, by: &str, (shard, index): &RecordRef) {
         self.note(&format!("{by} yields {shard}{index} in an error"));
         self.stalled_owners.insert(by.to_owned());
         let mut attempts = self.models[shard].epochs.values().filter_map(|term| term.open.get(index));
-        if !attempts.any(|(attempt, is_back)| *is_back && Some(*attempt) == self.max_attempts) {
+        if !attempts.any(|open| open.may_be_spent(self.max_attempts)) {
             self.violations.push(format!("{shard}{index} is given up before its last attempt has failed"));
         }
     }

@@ -1,25 +1,56 @@
-//! A sink that is down or refuses bad records, and the probes that tell one from the other (B3).
+//! A sink that is down or refuses bad records, and the attempts that this may cost (A7, B3).
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Oracle, RecordRef};
+use super::{
+    super::{
+        attempts::{CertainAttempts, ENDS_BEFORE_SEARCH, PossibleAttempts},
+        outages::Checker,
+    },
+    Oracle, RecordRef,
+};
 
-/// What the sink does while no other fault occurs.
-#[derive(Debug, Default)]
-pub(crate) struct Ordeal {
-    /// The sink is down until this time, in milliseconds.
-    pub(crate) down_until: u64,
-    /// The indexes of the bad records of each shard.
-    pub(crate) bad: BTreeMap<String, std::ops::Range<usize>>,
+/// A record that is delivered and not settled under one lease.
+#[derive(Debug)]
+pub(super) struct OpenRecord {
+    /// That of its latest delivery.
+    pub(super) attempt: u32,
+    pub(super) is_given_back: bool,
+    checker: Arc<Checker>,
+    possible: PossibleAttempts,
+    certain: CertainAttempts,
+}
+
+impl OpenRecord {
+    pub(super) fn new(checker: &Arc<Checker>) -> Self {
+        let (possible, certain) = (PossibleAttempts::default(), CertainAttempts::new(checker));
+        Self { attempt: 0, is_given_back: false, checker: Arc::clone(checker), possible, certain }
+    }
+
+    /// Whether it is given back, and may have used all its attempts.
+    pub(super) fn may_be_spent(&self, max_attempts: Option<u32>) -> bool {
+        self.is_given_back && max_attempts.is_some_and(|max| self.possible.count(&self.checker) >= max)
+    }
 }
 
 impl Oracle {
-    pub(crate) fn is_down(&self) -> bool {
-        self.ordeal.as_ref().is_some_and(|ordeal| self.clock.millis() < ordeal.down_until)
+    /// Takes the sink down for this many milliseconds.
+    pub(crate) fn begin_outage(&mut self, duration: u64) {
+        let what = self.outages.begin(duration);
+        self.note(&what);
+    }
+
+    pub(crate) fn end_faults(&mut self) {
+        self.faults_are_over = true;
+        self.outages.end();
     }
 
     pub(crate) fn is_bad(&self, (shard, index): &RecordRef) -> bool {
-        self.ordeal.as_ref().and_then(|ordeal| ordeal.bad.get(shard)).is_some_and(|bad| bad.contains(index))
+        self.models[shard].bad.contains(index)
+    }
+
+    pub(crate) fn is_settled(&self, (shard, index): &RecordRef) -> bool {
+        self.models[shard].settled.contains(index)
     }
 
     /// How many records each open shard has.
@@ -27,23 +58,48 @@ impl Oracle {
         self.open_shards().into_iter().map(|shard| (shard.clone(), self.models[&shard].records.len())).collect()
     }
 
-    /// How many records of the closed shards are not settled.
-    pub(crate) fn left_in_closed_shards(&self) -> usize {
-        self.models.values().filter(|model| model.closed).map(|model| model.records.len() - model.settled.len()).sum()
-    }
-
-    /// Notes that a record is delivered again as a probe.
-    pub(crate) fn probed(&mut self, record @ (shard, index): &RecordRef, epoch: u64) {
-        self.note(&format!("{shard}{index} is a probe under epoch {epoch}"));
-        if !self.models[shard].settled.contains(index) || self.is_bad(record) {
-            self.violation(format!("{shard}{index}: it is a probe, but was never acknowledged"));
+    /// Notes that the sink refuses the records that were put since the shards had these lengths.
+    pub(crate) fn add_bad_since(&mut self, lengths: &BTreeMap<String, usize>) {
+        for (shard, before) in lengths {
+            let model = self.models.get_mut(shard).unwrap();
+            let bad = *before..model.records.len();
+            model.bad.extend(bad.clone());
+            if !bad.is_empty() {
+                self.note(&format!("the records {bad:?} of {shard} are bad"));
+            }
         }
     }
 
-    /// Checks that a record which is given up is bad, if nothing else fails any more.
-    pub(super) fn check_verdict(&mut self, record @ (shard, index): &RecordRef) {
-        if self.ordeal.is_some() && !self.is_bad(record) {
-            self.violation(format!("{shard}{index}: it is given up, although only an outage has failed it"));
+    /// Notes that a record is about to be postponed, which uses no attempt.
+    pub(crate) fn postponed(&mut self, record: &RecordRef, epoch: u64) {
+        if let Some(open) = self.open_record(record, epoch) {
+            open.is_given_back = true;
+        }
+    }
+
+    /// Notes that a record is about to be nacked or dropped, and checks that it still had an attempt.
+    pub(crate) fn failed(&mut self, record @ (shard, index): &RecordRef, epoch: u64) {
+        let Some(open) = self.open_record(record, epoch) else { return };
+        open.is_given_back = true;
+        open.possible.add(&open.checker);
+        let calls = open.certain.add(&open.checker);
+        if self.max_attempts.is_some_and(|max| calls > max) {
+            self.violation(format!("{shard}{index}, epoch {epoch}: it has {calls} counted calls"));
+        }
+    }
+
+    fn open_record(&mut self, (shard, index): &RecordRef, epoch: u64) -> Option<&mut OpenRecord> {
+        self.models.get_mut(shard).unwrap().epochs.get_mut(&epoch)?.open.get_mut(index)
+    }
+
+    /// Notes that a record is delivered again as the probe of a crash search (A18).
+    pub(crate) fn probed(&mut self, record @ (shard, index): &RecordRef, epoch: u64) {
+        self.note(&format!("{shard}{index} is a probe under epoch {epoch}"));
+        if !self.is_settled(record) || self.is_bad(record) {
+            self.violation(format!("{shard}{index}: it is a probe, but was never acknowledged"));
+        }
+        if !self.models.values().any(|model| model.most_idle_leases >= ENDS_BEFORE_SEARCH) {
+            self.violation(format!("{shard}{index}: it is a probe, although no shard keeps crashing"));
         }
     }
 }

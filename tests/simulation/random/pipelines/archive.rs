@@ -16,6 +16,7 @@ use super::{
     item::{Flow, Item, Payload},
     oracle::Place,
     plan::Folding,
+    position_sinks::add_to_fold,
     world::{Failure, World},
 };
 use crate::{
@@ -90,9 +91,7 @@ impl Encoder<Payload> for Lines {
     }
 
     fn add(&mut self, delivery: &Delivery<Payload>) -> Result<usize, EncodeError> {
-        self.0.push_str(&delivery.payload().item.to_line());
-        self.1.may_panic(&[delivery.payload().item]);
-        Ok(1)
+        Ok(add_to_fold(&self.1, delivery, |item| self.0.push_str(&item.to_line()))?)
     }
 
     fn finish(self) -> Result<Vec<u8>, EncodeError> {

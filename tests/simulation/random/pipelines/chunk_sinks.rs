@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    item::{Flow, Item, Payload, items},
+    item::{Flow, Item, Payload, items, note_acks},
     plain_sinks::{answer, check_batch, write_some},
     plan::{Batching, Chunking},
     position_sinks::refuse_whole,
@@ -48,6 +48,7 @@ pub(super) async fn with_positions(world: &Arc<World>, flow: Flow, chunking: Chu
             match write_chunk(world, &chunk).await {
                 Ok(()) => {
                     world.oracle().check_requested_order(&*chunk);
+                    note_acks(&*chunk);
                     Ok(BatchFailures::none())
                 }
                 Err(failure) => answer(world, &chunk, failure),

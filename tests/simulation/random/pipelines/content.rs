@@ -70,6 +70,10 @@ impl Content {
         self.open.keys().copied().collect()
     }
 
+    pub(super) fn is_empty(&self, shard: u64) -> bool {
+        self.open[&shard] == self.first
+    }
+
     /// Puts one record, which is an aggregated one if it has several user records. Returns these.
     pub(super) fn put(&mut self, shard: u64, user_records: usize, rng: &mut Rng) -> Vec<RecordId> {
         match user_records {

@@ -4,13 +4,13 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    item::{Flow, Item, items, shards},
+    item::{Flow, Item, Payload, Unacked, items, shards},
     oracle::Place,
-    plan::Weather,
+    plan::{Site, Weather},
     world::{Failure, World},
 };
 use crate::{
-    DatabaseFault, DatabaseSink, HandlerError, KinesisError, SinkDatabase, SinkKey,
+    DatabaseFault, DatabaseSink, Delivery, HandlerError, KinesisError, SinkDatabase, SinkKey,
     sinks::database::recovery::{DatabaseFailure, FaultKind},
     util::mutex::lock,
 };
@@ -30,6 +30,7 @@ pub(super) struct Changes {
     read: Option<String>,
     state: String,
     rows: Vec<Item>,
+    unacked: Vec<Unacked>,
 }
 
 fn name(key: &SinkKey) -> [String; 2] {
@@ -51,8 +52,9 @@ fn judge(world: &World, failure: Failure, rows: &[Item]) -> DatabaseFailure {
         Failure::Bug => &[Unknown],
     };
     let fault = faults[usize::try_from(world.below(faults.len() as u64)).unwrap()];
-    if fault.may_be_row_error() {
-        world.oracle().blame(rows);
+    // Only a record that fails alone pays for a fault, and all but `Unknown` can reject it (Z6).
+    if fault.may_be_row_error() && world.oracle().is_alone(rows) {
+        if fault == Unknown { world.oracle().blame(rows) } else { world.oracle().ledger.rejected(rows) }
     }
     world.oracle().note(&format!("a transaction fails: {fault:?}"));
     fault.with_reason(failure)
@@ -68,11 +70,27 @@ fn admit(world: &World, rows: &[Item]) -> Result<(), DatabaseFailure> {
     match world.admit(&shards(rows)) {
         Err(failure) if world.declares(failure) => answer(HandlerError::unavailable(failure)),
         Err(Failure::Refused) if world.below(4) == 0 => {
-            world.oracle().blame(rows);
+            world.oracle().ledger.rejected(rows);
             answer(HandlerError::reject(Failure::Refused))
         }
         admitted => admitted.map_err(|failure| judge(world, failure, rows)),
     }
+}
+
+/// The failure of a transaction that has a bad row. Without a check, the sink takes an unknown fault for its own if
+/// the later records fail too, so all but the last bad record of a shard get a code that names the row (Z6).
+fn refuse(world: &World, rows: &[Delivery<Payload>]) -> DatabaseFailure {
+    let items = items(rows);
+    let has_check = !world.plan.source.avoids_check || world.plan.needs_check();
+    let is_named = items[0].hash(14, 3) == 0 || !has_check && world.oracle().has_bad_after(items[0].record);
+    let (fault, mut oracle) = (if is_named { FaultKind::BadRow } else { FaultKind::Unknown }, world.oracle());
+    oracle.note(&format!("a transaction with {items:?} fails: {fault:?}"));
+    if !is_named {
+        oracle.failed(Site::Sink, rows);
+    } else if oracle.is_alone(&items) {
+        oracle.ledger.rejected(&items);
+    }
+    fault.with_reason(Failure::Bug)
 }
 
 impl SinkDatabase for DrawnDatabase {
@@ -109,7 +127,7 @@ impl SinkDatabase for DrawnDatabase {
         Ok(())
     }
 
-    async fn commit(&self, Changes { key, read, state, rows }: Changes) -> Result<(), DatabaseFailure> {
+    async fn commit(&self, Changes { key, read, state, rows, unacked }: Changes) -> Result<(), DatabaseFailure> {
         let written = rows.clone();
         let commit = move |world: &World| {
             let mut table = lock(&world.table.0);
@@ -125,7 +143,9 @@ impl SinkDatabase for DrawnDatabase {
             *row = state;
             Ok(())
         };
-        self.0.call(shards(&rows), commit).await.map_err(|failure| judge(&self.0, failure, &rows))
+        self.0.call(shards(&rows), commit).await.map_err(|failure| judge(&self.0, failure, &rows))?;
+        unacked.iter().for_each(Unacked::ack);
+        Ok(())
     }
 
     fn fault(&self, error: &DatabaseFailure) -> DatabaseFault {
@@ -142,6 +162,7 @@ pub(super) async fn write(
     let sink = sink.clone().batch_size(size)?.max_connections(3)?;
     let written = sink.write(flow, async |changes, rows| {
         changes.rows = items(rows);
+        changes.unacked = rows.iter().map(|row| row.payload().unacked.clone()).collect();
         world.may_panic(&changes.rows);
         // Only a transaction with a mark can show that.
         if !changes.state.is_empty() && world.plan.weather != Weather::Calm && world.fails(60) {
@@ -149,7 +170,8 @@ pub(super) async fn write(
             *changes = Changes::default();
             return Ok(());
         }
-        admit(world, &changes.rows)
+        admit(world, &changes.rows)?;
+        if world.is_bad_at(Site::Sink, &changes.rows) { Err(refuse(world, rows)) } else { Ok(()) }
     });
     written.await
 }

@@ -37,7 +37,7 @@ impl Fleet {
     pub(super) fn finish(&mut self) {
         self.note("the faults are over");
         self.world.faults_are_over.store(true, Ordering::Relaxed);
-        self.world.down_until.fetch_min(self.world.clock.millis(), Ordering::Relaxed);
+        self.world.outages.end();
         self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)).for_each(Node::heal);
         if self.world.plan.source.needs_dead_letters() || self.world.plan.has(Setting::RefuseAggregates) {
             self.note("the settings are corrected");

@@ -1,6 +1,6 @@
 //! The driver: it moves the clocks, and draws what happens.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use kinesis_stream_seeds::Rng;
 use tokio::time::sleep;
@@ -11,7 +11,7 @@ use super::{
     node::Node,
     plan::{Leases, Plan, Setting, Sink, Weather},
     starts::{Backup, SINK_DELAY},
-    world::World,
+    world::{STOP, World},
 };
 use crate::{
     KinesisPosition, MemoryLeaseStore,
@@ -28,6 +28,9 @@ const STEP: u64 = 300;
 
 /// By then, in milliseconds, the last call of a dead process has reached the lease table.
 const LONGEST_DELAY: u64 = 7_000;
+
+/// Ten records that panic in a row end the program at each start (A15).
+const MOST_PANICKING_RECORDS: usize = 9;
 
 pub(super) struct Fleet {
     pub(super) nodes: Vec<Node>,
@@ -71,9 +74,7 @@ impl Fleet {
                     let time = self.rng.below(1_200);
                     self.pass(time);
                 }
-                let until = self.world.clock.millis() + self.rng.below(15_000);
-                self.note(&format!("the sink is down until {until} ms"));
-                self.world.down_until.store(until, Ordering::Relaxed);
+                self.begin_outage(15_000);
             }
             16 if self.rng.one_in(2) => {
                 self.note("the lease table is away");
@@ -86,10 +87,21 @@ impl Fleet {
             self.join();
         }
         let pause = if self.rng.one_in(2) { self.rng.below(400) } else { self.rng.below(5_000) };
+        let now = self.world.clock.millis();
+        if self.world.plan.has(Setting::Bounded) && (now..now + pause).contains(&(STOP - 1)) {
+            (0..self.world.streams.len()).for_each(|stream| self.may_end_with_bad_records(stream));
+        }
         self.pass(pause);
     }
 
+    /// Takes the sink down for up to this many milliseconds.
+    pub(super) fn begin_outage(&mut self, longest: u64) {
+        let what = self.world.outages.begin(self.rng.below(longest + 1));
+        self.note(&what);
+    }
+
     pub(super) fn reshard(&mut self, stream: usize) {
+        self.may_end_with_bad_records(stream);
         let what = lock(&self.world.streams[stream]).reshard(&mut self.rng);
         self.note(&what);
     }
@@ -116,6 +128,7 @@ impl Fleet {
             }
             (5..7, _) => {
                 self.nodes[n].host.stopped_until = now + self.rng.below(20_000);
+                self.world.outages.process_is_stopped();
                 "is stopped"
             }
             (7, _) => {
@@ -154,7 +167,7 @@ impl Fleet {
             self.started += 1;
             self.last_alive = Some(self.world.clock.millis());
             self.note(&format!("i{} joins", self.started));
-            self.nodes.push(Node::start(&self.world, &self.leases, format!("i{}", self.started), &mut self.rng));
+            self.nodes.push(Node::start(&self.world, &self.leases, format!("i{}", self.started).into(), &mut self.rng));
         }
     }
 
@@ -163,8 +176,39 @@ impl Fleet {
         for _ in 0..=self.rng.below(12) {
             let stream = self.rng.index(self.world.streams.len());
             let shard = *self.rng.pick(&lock(&self.world.streams[stream]).open_shards());
-            self.put_one(stream, shard);
+            let is_first = lock(&self.world.streams[stream]).is_empty(shard);
+            if self.world.plan.bad_records.is_some_and(|odds| self.rng.one_in(if is_first { 3 } else { odds })) {
+                self.put_short_run(stream, shard);
+            } else {
+                self.put_one(stream, shard);
+            }
         }
+    }
+
+    /// Now and then puts bad records into the open shards of a stream, before these end.
+    fn may_end_with_bad_records(&mut self, stream: usize) {
+        let open = lock(&self.world.streams[stream]).open_shards();
+        for shard in open {
+            if self.world.plan.bad_records.is_some() && self.rng.one_in(3) {
+                self.put_short_run(stream, shard);
+            }
+        }
+    }
+
+    fn put_short_run(&mut self, stream: usize, shard: u64) {
+        let length = *self.rng.pick(&[1, 1, 1, 3]);
+        self.put_bad(stream, shard, length);
+    }
+
+    /// Puts a run of records that one function always fails.
+    pub(super) fn put_bad(&mut self, stream: usize, shard: u64, length: u64) {
+        let records: Vec<_> = (0..length).flat_map(|_| self.put_one(stream, shard)).collect();
+        let (plan, mut oracle) = (&self.world.plan, self.world.oracle());
+        let mut sites = plan.sites();
+        if oracle.panicking_records() + records.len() > MOST_PANICKING_RECORDS {
+            sites.retain(|site| !plan.panics_at(*site));
+        }
+        oracle.add_bad(&records, *self.rng.pick(&sites));
     }
 
     /// Puts a record into each open shard.
@@ -198,9 +242,11 @@ impl Fleet {
             let first = self.rng.index(self.nodes.len().max(1));
             self.nodes.rotate_left(first);
             for node in self.nodes.iter_mut().chain(self.leaving.iter_mut().map(|(node, _)| node)) {
+                self.world.oracle().ledger.running = Some(Arc::clone(&node.program.owner));
                 node.host.step(step, clock.millis());
                 self.last_alive = Some(clock.millis());
             }
+            self.world.oracle().ledger.running = None;
         }
         let violation = self.world.oracle().violation();
         assert!(violation.is_none(), "{}", violation.unwrap_or_default());

@@ -1,6 +1,12 @@
 //! The names of records and of their parts, and what flows through a pipeline.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use futures::stream::BoxStream;
 use kinesis_stream_seeds::Rng;
@@ -102,6 +108,36 @@ pub(super) struct Payload {
     pub(super) item: Item,
     /// Lives while the pipeline holds any part of this attempt.
     pub(super) held: Arc<()>,
+    pub(super) unacked: Unacked,
+}
+
+/// How many parts of one delivery the program has yet to acknowledge, leave out, or put into an `AckSet`.
+#[derive(Clone, Debug)]
+pub(super) struct Unacked(Arc<AtomicUsize>);
+
+impl Unacked {
+    pub(super) fn one() -> Self {
+        Self(Arc::new(AtomicUsize::new(1)))
+    }
+
+    /// Replaces one part with this many.
+    pub(super) fn split(&self, parts: usize) {
+        self.0.fetch_add(parts, Ordering::Relaxed);
+        self.ack();
+    }
+
+    pub(super) fn ack(&self) {
+        _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |parts| parts.checked_sub(1));
+    }
+
+    pub(super) fn is_none(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
+}
+
+/// Notes that the program is about to acknowledge these deliveries.
+pub(super) fn note_acks<'a>(deliveries: impl IntoIterator<Item = &'a Delivery<Payload>>) {
+    deliveries.into_iter().for_each(|delivery| delivery.payload().unacked.ack());
 }
 
 /// What flows from step to step.

@@ -21,6 +21,7 @@ use super::{
     archive, chunk_sinks,
     database::{self, DrawnDatabase},
     item::{Flow, STREAMS},
+    ledger::{EndWatch, Subscriber},
     lockstep::in_lockstep,
     obstruction,
     oracle::Place,
@@ -72,7 +73,7 @@ pub(super) struct Node {
 /// What a process runs. It has a link and, once it has subscribed, handles for each stream.
 pub(super) struct Program {
     world: Arc<World>,
-    pub(super) owner: String,
+    pub(super) owner: Arc<str>,
     pub(super) links: Vec<Link>,
     handles: Mutex<Vec<Handles>>,
     listener: ShutdownListener,
@@ -83,7 +84,7 @@ pub(super) struct Program {
 
 impl Node {
     /// Starts a process.
-    pub(super) fn start(world: &Arc<World>, leases: &Arc<MemoryLeaseStore>, owner: String, rng: &mut Rng) -> Self {
+    pub(super) fn start(world: &Arc<World>, leases: &Arc<MemoryLeaseStore>, owner: Arc<str>, rng: &mut Rng) -> Self {
         // Watermarks are judged in calm weather. They rest on the host's clock keeping pace with the service's.
         let speed = 950 + rng.below(101);
         let speed = if world.plan.weather == Weather::Calm { 1_000 } else { speed };
@@ -166,13 +167,15 @@ impl Program {
         index: usize,
         archive: Option<&Archive>,
         sink: &DatabaseSink<DrawnDatabase>,
-    ) -> Subscription {
+    ) -> (Subscription, Arc<Subscriber>) {
         loop {
-            let (_, settings) = source::settings(&self.world, index, archive, sink).into_validated().unwrap();
+            let subscriber = source::subscriber(&self.world, &self.owner);
+            let stream = subscriber.checker.attach(source::settings(&self.world, index, archive, sink));
+            let (_, settings) = stream.into_validated().unwrap();
             let identity = SubscriptionIdentity {
                 consumer: "test".into(),
                 stream: STREAMS[index].into(),
-                owner: self.owner.as_str().into(),
+                owner: Arc::clone(&self.owner),
             };
             let Link { service, table } = &self.links[index];
             let (calls, store) = (Arc::clone(service) as Arc<dyn Service>, Arc::clone(table) as Arc<dyn LeaseStore>);
@@ -180,7 +183,7 @@ impl Program {
             self.listener.register(&context);
             lock(&self.run).get_or_insert_default().push(Arc::clone(&context));
             match start(context).await {
-                Ok(subscription) => return subscription,
+                Ok(subscription) => return (subscription, subscriber),
                 Err(error) => {
                     self.world.note_lost_rows(&error);
                     self.world.oracle().note(&format!("{} does not start: {error}", self.owner));
@@ -195,16 +198,17 @@ impl Program {
         let world = &self.world;
         let archive = matches!(world.plan.sink, Sink::Archive(_)).then(|| archive::open(world));
         let database = DatabaseSink::new(DrawnDatabase::new(world));
-        let (mut flows, mut handles) = (Vec::new(), Vec::new());
+        let (mut flows, mut handles, mut end_watch) = (Vec::new(), Vec::new(), EndWatch(Vec::new()));
         for index in 0..self.links.len() {
-            let subscription = self.subscribe(index, archive.as_ref(), &database).await;
+            let (subscription, subscriber) = self.subscribe(index, archive.as_ref(), &database).await;
+            end_watch.0.push(Arc::clone(&subscriber));
             handles.push(Handles {
                 closer: subscription.closer(),
                 stats: subscription.stats_handle(),
                 seeker: subscription.seeker(),
                 pauser: subscription.pauser(),
             });
-            flows.push(source::flow(world, index, subscription));
+            flows.push(source::flow(world, index, subscription, subscriber));
         }
         lock(&self.handles).clone_from(&handles);
         lock(&world.obstructed).restart();
@@ -212,6 +216,7 @@ impl Program {
         let (source, is_cut_off) = source::cut_off(world, source);
         let add_step = |flow, at| obstruction::gate(world, steps::apply(world, flow, at), at + 1);
         let flow = (0..world.plan.steps.len()).fold(obstruction::gate(world, source, 0), add_step);
+        let flow = flow.inspect(move |_| _ = &end_watch).boxed();
         let sink = self.sink(flow, archive.as_ref(), &database).boxed();
         let sink = self.unless_cancelled(in_lockstep(world.plan.uses_blocking_pool(), sink));
         let result = match AssertUnwindSafe(sink).catch_unwind().await {

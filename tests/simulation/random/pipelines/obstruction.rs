@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{
     fleet::Fleet,
     item::{Flow, Item, Payload, RecordId},
-    plan::{Obstruction, Sink, Step, Verdict},
+    plan::{Obstruction, Sink, Site, Step, Verdict},
     steps::give_back,
     world::{Failure, World},
 };
@@ -56,6 +56,10 @@ struct Victim {
 }
 
 impl Obstructed {
+    pub(super) fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+
     /// Fails a call on the sink that has rows of an obstructed shard.
     pub(super) fn admit(&mut self, shards: &[u64], now: u64) -> Result<(), Failure> {
         let Some(Obstruction::Sink { failure, .. }) = self.active else { return Ok(()) };
@@ -107,7 +111,7 @@ pub(super) fn gate(world: &Arc<World>, flow: Flow, index: usize) -> Flow {
                 if hit(&world, &delivery).is_none() {
                     return ready(Ok(Some(delivery)));
                 }
-                give_back(&world, delivery, verdict);
+                give_back(&world, Site::Obstruction, delivery, verdict);
                 ready(Ok(None))
             };
             flow.try_filter_map(fail).boxed()
@@ -137,6 +141,9 @@ pub(super) fn play(fleet: &mut Fleet, obstruction: Obstruction) {
     }
     fleet.note(&format!("the obstruction begins; a sink fails the shards {shards:?}"));
     *lock(&world.obstructed) = Obstructed { active: Some(obstruction), shards, ..Obstructed::default() };
+    if obstruction == (Obstruction::Sink { failure: Failure::Down, is_alone: false }) {
+        fleet.note(&world.outages.begin(2 * DURATION));
+    }
     let links = || fleet.nodes.iter().flat_map(|node| &node.program.links);
     if lock(&world.obstructed).fails_letters() {
         links().for_each(|link| link.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled));
@@ -155,6 +162,7 @@ pub(super) fn play(fleet: &mut Fleet, obstruction: Obstruction) {
         check(fleet, obstruction, earlier_lines);
     }
     fleet.note("the obstruction ends");
+    world.outages.end();
     *lock(&world.obstructed) = Obstructed::default();
     fleet.nodes.iter().flat_map(|node| &node.program.links).for_each(|link| link.service.script.heal());
 }
@@ -177,7 +185,7 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     };
     // The victim may have been given up, or be filtered further down.
     let is_victim = |owed: &Item| owed.record.shard == shard && item.is_none_or(|item| item.record == owed.record);
-    let waits = world.missing(hits[0]).iter().any(|(owed, _)| is_victim(owed));
+    let Some((oldest, _)) = world.missing(hits[0]).into_iter().find(|(owed, _)| is_victim(owed)) else { return };
     let (needed_hits, reason) = match obstruction {
         Obstruction::Holds { .. } => (1, "has not reached the sink"),
         Obstruction::Fails { verdict: Verdict::Reject, .. } => (1, "dead letter"),
@@ -199,8 +207,11 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
         _ => within,
     };
     let advanced = match item {
-        // A shard whose rows all fail is not stalled while its records are given up one after another.
-        None => world.oracle().last_given_up(shard),
+        // A shard whose rows all fail is not stalled while its records are given up one after another, or need no call.
+        None => {
+            let oracle = world.oracle();
+            oracle.last_given_up(shard).max(oracle.last_written_before(oldest.record))
+        }
         // A record holds its sink up only once the older ones are written.
         Some(item) if is_held => world.oracle().last_written_before(item.record),
         Some(_) => None,
@@ -208,7 +219,7 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let since = hits[0].max(advanced.unwrap_or(0));
     let is_due = hits.get(needed_hits - 1).is_some_and(|last| now >= (since + within).max(last + SLACK));
     let is_over = is_held && (hits.len() > 1 || now >= hits[0] + HOLD * 9 / 10);
-    if !waits || !is_due || is_over {
+    if !is_due || is_over {
         return;
     }
     let waited = (now - hits[0]) / 1_000;

@@ -8,8 +8,9 @@ use std::{
 };
 
 use super::{
-    item::{Item, Payload, RecordId, generation},
-    plan::{Order, Plan, Step},
+    item::{Item, Payload, RecordId, generation, items},
+    ledger::{Allowance, Ledger},
+    plan::{Order, Plan, Site, Step},
 };
 use crate::{Delivery, TooOld, simulation::model::clock::Clock};
 
@@ -39,12 +40,10 @@ pub(super) struct Oracle {
     given_up_at: BTreeMap<u64, u64>,
     /// When an item of each record was last written.
     written_at: BTreeMap<RecordId, u64>,
-    /// The records that a function of the program has failed.
-    blamed: BTreeSet<RecordId>,
-    /// The records that have failed in one outage, each with the end of that outage.
-    in_outage: BTreeMap<RecordId, u64>,
-    /// The records that always fail, and the good records that were put around them.
-    bad: BTreeSet<RecordId>,
+    pub(super) ledger: Ledger,
+    /// The records that always fail, each with the function that fails it.
+    bad: BTreeMap<RecordId, Site>,
+    /// The good records that were put around bad ones once the faults were over.
     bystanders: BTreeSet<RecordId>,
     /// What was put before the first start of a consumer that does not read history.
     history: BTreeSet<Item>,
@@ -66,7 +65,7 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new(plan: Plan, clock: Clock) -> Self {
         let (owed, rows, last, sought) = Default::default();
-        let (arrived, given_up, blamed, history) = Default::default();
+        let (arrived, given_up, history) = Default::default();
         Self {
             plan,
             clock,
@@ -75,9 +74,8 @@ impl Oracle {
             given_up,
             given_up_at: BTreeMap::new(),
             written_at: BTreeMap::new(),
-            blamed,
-            in_outage: BTreeMap::new(),
-            bad: BTreeSet::new(),
+            ledger: Ledger::default(),
+            bad: BTreeMap::new(),
             bystanders: BTreeSet::new(),
             history,
             unwritten_history: BTreeSet::new(),
@@ -162,61 +160,87 @@ impl Oracle {
         }
     }
 
-    /// Notes that a function of the program has failed these items.
+    /// Notes that one call has failed these items, in a way that uses an attempt unless the sink is down.
     pub(super) fn blame(&mut self, items: &[Item]) {
-        self.blamed.extend(items.iter().map(|item| item.record));
+        for record in records(items) {
+            self.ledger.failed(record, false);
+        }
     }
 
-    /// Notes that these items have failed in an outage that ends at this time. A second outage looks like poison.
-    pub(super) fn failed_in_outage(&mut self, items: &[Item], until: u64) {
-        for item in items {
-            if *self.in_outage.entry(item.record).or_insert(until) != until {
-                self.blamed.insert(item.record);
+    /// Notes that the function at this site has failed these deliveries with a plain error, and checks that a bad
+    /// record gets no more calls than it has attempts.
+    pub(super) fn failed<'a>(&mut self, site: Site, deliveries: impl IntoIterator<Item = &'a Delivery<Payload>>) {
+        let deliveries: Vec<_> = deliveries.into_iter().collect();
+        let items = items(deliveries.iter().copied());
+        if site == Site::Sink && self.plan.halves() && !self.is_alone(&items) {
+            return;
+        }
+        self.blame_together(site, &items);
+        for delivery in deliveries {
+            let item = delivery.payload().item;
+            if self.has_bad(site, &[item])
+                && let Some((calls, attempts)) = self.ledger.failed_for_certain(delivery)
+                && calls > attempts
+            {
+                self.violate(format!("too often: {item:?} has {calls} counted calls, and {attempts} attempts"));
             }
         }
     }
 
-    /// Whether a record may be given up although it has failed only in an outage (B3).
-    fn may_fall_to_outage(&self, record: RecordId) -> bool {
-        // Two sinks that the program settles by hand count as one function.
-        let has_other_sink = self.plan.any(|step| matches!(step, Step::TeeToSet(_)));
-        has_other_sink && self.in_outage.contains_key(&record)
-    }
-
-    /// Notes records that always fail, or good records beside them.
-    pub(super) fn classify(&mut self, records: &[RecordId], are_bad: bool) {
-        if are_bad { &mut self.bad } else { &mut self.bystanders }.extend(records);
-    }
-
-    pub(super) fn has_bad(&self, items: &[Item]) -> bool {
-        items.iter().any(|item| self.bad.contains(&item.record))
-    }
-
-    /// Whether a record is to blame. A bystander that has shared a write with a bad record is not, unless an outage has
-    /// failed it too, or the library cannot give its last attempt a write of its own.
-    fn is_to_blame(&self, record: RecordId) -> bool {
-        let is_protected = self.bystanders.contains(&record)
-            && !self.in_outage.contains_key(&record)
-            && self.plan.isolates_last_attempts();
-        self.blamed.contains(&record) && !is_protected
-    }
-
-    /// Checks that a record has deserved its dead letter or its error. A batch that the library takes back has not.
-    pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
-        // The sinks of `process_chunks` blame the rows that time out alone, but `map_retrying` has a timeout too.
-        let may_time_out = !self.plan.processes_chunks() || self.plan.any(|step| matches!(step, Step::Retrying { .. }));
-        let has_timed_out = may_time_out && reason.starts_with("the call took more");
-        let is_by_time = reason.starts_with("older than") || has_timed_out;
-        // The target of a relay has denied the record, or its `delivery_timeout` is over.
-        if reason.contains("was not published") {
-            return;
+    /// Notes that these items are nacked together. A bystander is not to blame for a bad record among them.
+    pub(super) fn blame_together(&mut self, site: Site, items: &[Item]) {
+        let has_bad = self.has_bad(site, items);
+        for record in records(items) {
+            self.ledger.failed(record, has_bad && self.bystanders.contains(&record));
         }
-        let is_dropped = reason == "dropped" || reason == "dropped by a panic" && self.plan.panics.is_some();
-        let is_by_program = is_dropped && self.plan.may_drop_deliveries();
-        if !self.is_to_blame(record) && !self.may_fall_to_outage(record) && !is_by_time && !is_by_program {
-            self.violate(format!(
-                "blameless: {record:?} is given up as {reason:?}, although at most an outage has failed it"
-            ));
+    }
+
+    /// Whether halving ends at these items: one item, or one record that has to stay whole.
+    pub(super) fn is_alone(&self, items: &[Item]) -> bool {
+        items.len() == 1 || self.plan.has_exact_positions() && records(items).len() == 1
+    }
+
+    /// Notes records that always fail at this site.
+    pub(super) fn add_bad(&mut self, records: &[RecordId], site: Site) {
+        self.note(&format!("{records:?} are bad at {site:?}"));
+        self.bad.extend(records.iter().map(|record| (*record, site)));
+    }
+
+    pub(super) fn add_bystanders(&mut self, records: &[RecordId]) {
+        self.bystanders.extend(records);
+    }
+
+    /// Whether the function at this site always fails one of these items. Half of a bad record's parts are bad.
+    pub(super) fn has_bad(&self, site: Site, items: &[Item]) -> bool {
+        let is_bad_part = |item: Item| item == Item::whole(item.record) || item.hash(15, 2) == 0;
+        items.iter().any(|item| self.bad.get(&item.record) == Some(&site) && is_bad_part(*item))
+    }
+
+    /// Whether a later record of the same shard is bad.
+    pub(super) fn has_bad_after(&self, record: RecordId) -> bool {
+        self.bad.range(record..RecordId { index: u64::MAX, ..record }).any(|(bad, _)| *bad != record)
+    }
+
+    /// How many records make a function panic each time.
+    pub(super) fn panicking_records(&self) -> usize {
+        self.bad.values().filter(|site| self.plan.panics_at(**site)).count()
+    }
+
+    /// Whether a sink has got this item, or for a step any item of its record.
+    pub(super) fn is_repeat(&self, site: Site, item: Item) -> bool {
+        if site == Site::Sink { self.rows.contains(&item) } else { self.written_at.contains_key(&item.record) }
+    }
+
+    /// Checks that a record has deserved its dead letter or its error.
+    pub(super) fn check_blame(&mut self, record: RecordId, reason: &str) {
+        let allowance = Allowance {
+            shared_write: !self.plan.isolates_last_attempts(),
+            drop_at_end: reason == "dropped" && self.plan.may_drop_deliveries(),
+            drop_by_panic: reason == "dropped by a panic" && self.plan.panics.is_some(),
+        };
+        if !reason.starts_with("older than") && !self.ledger.may_be_given_up(record, allowance) {
+            let failures = self.ledger.describe(record);
+            self.violate(format!("blameless: {record:?} is given up as {reason:?}, after these failures: {failures}"));
         }
     }
 
@@ -322,4 +346,8 @@ impl Oracle {
             println!("{entry}");
         }
     }
+}
+
+fn records(items: &[Item]) -> BTreeSet<RecordId> {
+    items.iter().map(|item| item.record).collect()
 }

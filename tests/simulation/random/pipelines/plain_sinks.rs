@@ -13,11 +13,11 @@ use tokio::{
 };
 
 use super::{
-    item::{Flow, Item, MOST_STEPS, Payload, generation, items},
+    item::{Flow, Item, MOST_STEPS, Payload, generation, items, note_acks},
     oracle::Place,
-    plan::{Batching, Folding, Setting, Weather},
+    plan::{Batching, Folding, Setting, Site, Weather},
     position_sinks::folds,
-    steps::{batches, take_slot, weight},
+    steps::{admit_to_set, batches, take_slot, weight},
     world::{Failure, TOO_MANY, World},
 };
 use crate::{
@@ -39,9 +39,7 @@ pub(super) fn check_batch(world: &World, batch: &Batch<Payload>, limits: Batchin
     let items = items(batch);
     let weight: usize = items.iter().copied().map(weight).sum();
     let exceeds = items.len() > limits.size || limits.max_weight.is_some_and(|limit| weight > limit);
-    let is_one_record = items.iter().all(|item| item.record == items[0].record);
-    let is_alone = items.len() == 1 || world.plan.has_exact_positions() && is_one_record;
-    if items.is_empty() || exceeds && !is_alone {
+    if items.is_empty() || exceeds && !world.oracle().is_alone(&items) {
         world.oracle().violate(format!("bound: a batch holds {items:?}, which weigh {weight}"));
     }
 }
@@ -57,26 +55,45 @@ pub(super) fn answer(world: &World, batch: &Batch<Payload>, failure: Failure) ->
         };
     }
     if failure == Failure::Refused && world.below(3) == 0 {
-        world.oracle().blame(&items(batch));
+        world.oracle().ledger.rejected(&items(batch));
         return Err(HandlerError::reject(failure).into());
     }
-    world.blame(&items(batch), failure);
-    if world.below(2) == 0 { Ok(BatchFailures::all(failure)) } else { Err(failure.into()) }
+    world.oracle().failed(Site::Sink, batch);
+    if world.below(2) == 0 {
+        return Err(failure.into());
+    }
+    // This answer nacks the batch without halving it.
+    if !world.oracle().is_alone(&items(batch)) {
+        world.oracle().blame_together(Site::Sink, &items(batch));
+    }
+    Ok(BatchFailures::all(failure))
+}
+
+/// Writes deliveries that the caller acknowledges if that succeeds.
+async fn write_rows(world: &Arc<World>, rows: &[&Delivery<Payload>]) -> Result<(), Failure> {
+    world.insert(Place::Sink, items(rows.iter().copied())).await?;
+    note_acks(rows.iter().copied());
+    Ok(())
 }
 
 pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
     let write = |delivery: Delivery<Payload>| {
         async move {
-            world.may_return_early(200)?;
-            match (world.insert(Place::Sink, items([&delivery])).await, world.below(8)) {
+            world.may_return_early(200, &items([&delivery]))?;
+            let written = write_rows(world, &[&delivery]).await;
+            match (written, world.below(8)) {
                 (Ok(()), 2..7) if world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 // The record is settled while its commit waits, so its payload must not count as held.
                 (Ok(()), 0) => drop(delivery.map(drop).commit().await),
                 (Ok(()), 1) => delivery.into_parts().1.ack(),
                 (Ok(()), _) => delivery.ack(),
                 (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
-                (Err(_), 0) if !world.plan.has(Setting::AckOnDrop) => drop(delivery),
-                (Err(failure), _) => delivery.nack_because(failure),
+                (Err(failure), way) => {
+                    world.oracle().failed(Site::Sink, [&delivery]);
+                    if way > 0 || world.plan.has(Setting::AckOnDrop) {
+                        delivery.nack_because(failure);
+                    }
+                }
             }
             Ok(())
         }
@@ -93,13 +110,20 @@ pub(super) async fn handle(world: &Arc<World>, flow: Flow, n: usize, in_key_orde
         let _slot = take_slot(&world, &slots);
         world.check_limit()?;
         world.may_panic(&items([delivery]));
-        match world.insert(Place::Sink, items([delivery])).await {
+        match write_rows(&world, &[delivery]).await {
             Err(failure) if world.declares(failure) => Err(HandlerError::unavailable(failure).into()),
             Err(failure) if world.fails(20) => {
-                world.oracle().blame(&items([delivery]));
+                world.oracle().ledger.rejected(&items([delivery]));
                 Err(HandlerError::reject(failure).into())
             }
-            written => Ok(written.map(|()| world.oracle().check_requested_order([delivery]))?),
+            Err(failure) => {
+                world.oracle().failed(Site::Sink, [delivery]);
+                Err(failure.into())
+            }
+            Ok(()) => {
+                world.oracle().check_requested_order([delivery]);
+                Ok(())
+            }
         }
     };
     let mut handled = flow.handle(n, write);
@@ -113,11 +137,17 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
     let mut batches = batches(world, flow, batching);
     while let Some(batch) = batches.try_next().await? {
         check_batch(world, &batch, batching);
-        world.may_return_early(30)?;
+        world.may_return_early(30, &items(&batch))?;
         // The sink may take only the first rows.
         let taken = if world.fails(6) { batch.len() / 2 } else { batch.len() };
-        world.oracle().blame(&items(batch.iter().skip(taken)));
-        match (world.insert(Place::Sink, items(batch.iter().take(taken))).await, world.below(6)) {
+        let rows: Vec<_> = batch.iter().collect();
+        let (written, way) = (write_rows(world, &rows[..taken]).await, world.below(6));
+        match (written, way) {
+            (Ok(()), 1) => world.oracle().ledger.rejected(&items(batch.iter().skip(taken))),
+            (Ok(()), _) => world.oracle().blame(&items(batch.iter().skip(taken))),
+            (Err(_), _) => {}
+        }
+        match (written, way) {
             (Ok(()), 0) => drop(batch.commit_first(taken).await),
             (Ok(()), 1) => drop(batch.commit_rejecting(|at, _| (at >= taken).then_some("refused")).await),
             (Ok(()), 2) if taken == batch.len() => drop(commit_all(batch).await),
@@ -127,8 +157,10 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
             (Ok(()), _) => drop(batch.commit_except(|at, _| at >= taken).await),
             (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
             (Err(_), 0) => batch.nack_after(millis(700)),
-            (Err(_), 1) => batch.nack(),
-            (Err(failure), _) => batch.nack_because(failure),
+            (Err(failure), _) => {
+                world.oracle().failed(Site::Sink, &batch);
+                if way == 1 { batch.nack() } else { batch.nack_because(failure) }
+            }
         }
     }
     Ok(())
@@ -141,13 +173,16 @@ pub(super) async fn each_chunk(world: &Arc<World>, flow: Flow, size: usize, wait
         let _slot = take_slot(world, &slots);
         let batch = Batch::from_iter(chunk);
         check_batch(world, &batch, Batching { size, max_weight: None, group_by: None });
-        world.may_return_early(30)?;
-        match (world.insert(Place::Sink, items(&batch)).await, world.below(3)) {
+        world.may_return_early(30, &items(&batch))?;
+        let rows: Vec<_> = batch.iter().collect();
+        let written = write_rows(world, &rows).await;
+        match (written, world.below(3)) {
             (Ok(()), 0) => drop(commit_all(batch).await),
             (Ok(()), 1) if world.plan.has(Setting::AckOnDrop) => drop(batch),
             (Ok(()), _) => batch.ack(),
             (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
             (Err(failure), _) => {
+                world.oracle().failed(Site::Sink, &batch);
                 batch.nack_because(failure);
                 if world.plan.weather != Weather::Calm && world.fails(4) {
                     return Err(testing::error(ErrorClass::Lasting));
@@ -192,23 +227,23 @@ pub(super) async fn write_some(
         // Most parts that were refused are refused again, so that they still wait when their shard leaves.
         let is_stubborn = delivery.is_part() && delivery.attempt() > 1 && world.below(8) > 0;
         if world.fails(100) {
+            world.oracle().ledger.rejected(&items([delivery]));
             failures.reject(at, Failure::Refused);
         } else if failed_shards.contains(&generation(delivery)) || world.fails(if is_stubborn { 1 } else { 12 }) {
             failed_shards.extend(keeps_order.then(|| generation(delivery)));
+            world.oracle().blame(&items([delivery]));
             failures.retry(at, Failure::Refused);
         } else {
             taken.push(delivery);
-            continue;
         }
-        world.oracle().blame(&items([delivery]));
     }
-    if let Err(failure) = world.insert(Place::Sink, items(taken.iter().copied())).await {
+    if let Err(failure) = write_rows(&world, &taken).await {
         return answer(&world, &batch, failure);
     }
     world.oracle().check_requested_order(taken.iter().copied());
     for delivery in taken.into_iter().filter(|delivery| !delivery.is_probe()) {
         let (epoch, item) = (delivery.epoch(), delivery.payload().item);
-        if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.has_had_an_outage() {
+        if !lock(&done).insert((epoch, item)) && world.plan.only_the_sink_fails() && !world.outages.has_had_one() {
             world.oracle().violate(format!("retried: {item:?} comes again, although only another part failed"));
         }
     }
@@ -230,7 +265,7 @@ pub(super) async fn sets(
         while !has_ended && let Ok(next) = timeout_at(tick, flow.try_next()).await {
             let next = next?;
             has_ended = next.is_none();
-            if let Some(delivery) = next {
+            if let Some(delivery) = next.and_then(|delivery| admit_to_set(world, Site::Sink, delivery)) {
                 let item = delivery.payload().item;
                 let (rows, acks) =
                     windows.entry((item.record.stream, delivery.arrived_at().map_or(0, window))).or_default();

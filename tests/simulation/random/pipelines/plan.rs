@@ -2,7 +2,12 @@
 
 use kinesis_stream_seeds::Rng;
 
-use super::{item::MOST_STEPS, relay::Relaying, world::Failure};
+use super::{
+    super::{outages::Check, shortcut::Shortcut},
+    item::MOST_STEPS,
+    relay::Relaying,
+    world::Failure,
+};
 use crate::{KinesisError, TooOld, simulation::model::limit::Limit};
 
 /// The most parts of one record, after all splits.
@@ -30,6 +35,12 @@ pub(super) struct Plan {
     pub(super) starts: Starts,
     /// One call in so many panics, of each function that the library calls with records.
     pub(super) panics: Option<u64>,
+    /// One record in so many begins a run of bad records, while there are faults.
+    pub(super) bad_records: Option<u64>,
+    /// How the lookups of `map_retrying`, and the sinks without positions, avoid calls.
+    pub(super) shortcut: Option<Shortcut>,
+    /// The lookups of `map_retrying` call the same service as the sink, and share its outages.
+    pub(super) looks_up_in_sink: bool,
     /// The limit of the service that `map_retrying`, `handle`, `process`, `process_chunks` and a database sink call.
     pub(super) limit: Option<Limit>,
     /// Whether the step with each index has `parallel()`, if it can. The last entry is that of the sink.
@@ -85,12 +96,13 @@ pub(super) enum Order {
     Key,
 }
 
-/// Which function fails the records that always fail.
+/// A function that fails records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BadRecordSite {
+pub(super) enum Site {
+    /// That of the step with this index.
+    Step(usize),
     Sink,
-    /// The lookups under `map_retrying`.
-    Lookup,
+    Obstruction,
 }
 
 /// A step between the source and the sink. Times are in milliseconds.
@@ -244,6 +256,9 @@ pub(super) struct Source {
     pub(super) streams: usize,
     pub(super) max_in_flight: usize,
     pub(super) max_attempts: Option<u32>,
+    pub(super) check: Check,
+    /// The program has no check if the library does not ask for one.
+    pub(super) avoids_check: bool,
     pub(super) letters: Letters,
     pub(super) too_old: Option<TooOld>,
     pub(super) options: Vec<Setting>,
@@ -292,6 +307,9 @@ impl Plan {
                 limit: None,
                 parallel: [false; _],
                 panics: source.draw_panics(rng),
+                bad_records: *rng.pick(&[None, Some(15), Some(60)]),
+                shortcut: Shortcut::draw(rng),
+                looks_up_in_sink: rng.one_in(2),
                 obstruction: rng.one_in(3).then(|| Obstruction::draw(rng, steps.len())),
                 steps,
                 sink: Sink::draw(rng, source.max_in_flight),
@@ -552,30 +570,52 @@ impl Plan {
         self.is_exactly_once() && !matches!(self.sink, Sink::Folds(_))
     }
 
-    /// The function that may fail bad records, because a probe can reach it (B3).
-    pub(super) fn bad_record_site(&self) -> Option<BadRecordSite> {
-        let is_manual = matches!(self.sink, Sink::Acks(_) | Sink::Commits(_) | Sink::EachChunk { .. });
-        let has_step = matches!(self.sink, Sink::Handle { .. } | Sink::Process { .. } | Sink::ProcessChunks(_));
-        // A chunk that cannot fill holds a probe too. Once a second sink has taken the newest record, no older one may
-        // be repeated.
-        if self.has_chunks() || self.any(|step| matches!(step, Step::Tee(_) | Step::TeeToSet(_))) {
-            None
-        } else if has_step || is_manual {
-            Some(BadRecordSite::Sink)
-        } else if self.resumes() && self.any(|step| matches!(step, Step::Batches(_) | Step::Filter | Step::Split(_))) {
-            // `batches` cannot know that its batch is not meant for the sink. The other steps can leave out the record
-            // at the sink's position, which is the only probe of the next owner.
-            None
-        } else {
-            self.any(|step| matches!(step, Step::Retrying { .. })).then_some(BadRecordSite::Lookup)
-        }
+    /// The functions that can fail a bad record.
+    pub(super) fn sites(&self) -> Vec<Site> {
+        let can_fail = |step: Step| match step {
+            Step::Split(_) | Step::Filter => self.panics.is_some() && self.source.survives_panics(),
+            Step::Fail(verdict, _) => !matches!(verdict, Verdict::NackAfter | Verdict::Unavailable),
+            Step::BufferBy { fails, .. } => fails,
+            _ => matches!(step, Step::Decode(_) | Step::Retrying { .. } | Step::Tee(_) | Step::TeeToSet(_)),
+        };
+        (0..self.steps.len()).filter(|at| can_fail(self.steps[*at])).map(Site::Step).chain([Site::Sink]).collect()
     }
 
-    /// Whether a last attempt gets a write of its own. In a plain chunk, that holds only without a
-    /// resequencer or a keyed step, and against the records of its own stream.
+    /// Whether the function at this site can fail a record only by a panic.
+    pub(super) fn panics_at(&self, site: Site) -> bool {
+        matches!(site, Site::Step(at) if matches!(self.steps[at], Step::Split(_) | Step::Filter))
+    }
+
+    /// Whether dead letters need a check. A sink of the library knows its own faults, but not those of earlier steps.
+    pub(super) fn needs_check(&self) -> bool {
+        let is_failure = |verdict| matches!(verdict, Verdict::Nack | Verdict::Drop);
+        let can_fail = |step| match step {
+            Step::Fail(verdict, _) => is_failure(verdict),
+            Step::BufferBy { fails, .. } => fails || self.panics.is_some(),
+            _ => matches!(step, Step::Retrying { .. } | Step::Tee(_) | Step::TeeToSet(_)),
+        };
+        let is_obstructed = matches!(self.obstruction, Some(Obstruction::Fails { verdict, .. }) if is_failure(verdict));
+        !self.has_own_sink() || self.any(can_fail) || is_obstructed
+    }
+
+    /// Whether a last attempt gets a write of its own, which takes an earlier failure. In a plain chunk, that holds
+    /// only without a resequencer, a keyed step or `chunks`, and against the records of its own stream (A7).
     pub(super) fn isolates_last_attempts(&self) -> bool {
-        !matches!(self.sink, Sink::EachChunk { .. })
-            || self.source.streams == 1 && !self.any(|step| matches!(step, Step::Resequence | Step::BufferBy { .. }))
+        let gathers = |step| matches!(step, Step::Resequence | Step::BufferBy { .. } | Step::Chunks(_));
+        let travels_alone = self.source.streams == 1 && !self.any(gathers);
+        self.source.max_attempts != Some(1) && (travels_alone || !matches!(self.sink, Sink::EachChunk { .. }))
+    }
+
+    /// Whether the library halves the calls of the sink that fail (A8).
+    pub(super) fn halves(&self) -> bool {
+        matches!(self.sink, Sink::Process { .. } | Sink::InOrder(..) | Sink::Transactions(_)) || self.processes_chunks()
+    }
+
+    /// Whether the pipeline can make the library read a shard again (A10, Z6).
+    pub(super) fn may_rewind(&self) -> bool {
+        self.resumes()
+            || matches!(self.sink, Sink::Sets { .. } | Sink::NamedFolds(_))
+            || self.any(|step| matches!(step, Step::TeeToSet(_)))
     }
 
     /// Whether nothing but the sink gives an item back.
@@ -612,6 +652,8 @@ impl Source {
             streams: 1 + usize::from(rng.one_in(5)),
             max_in_flight: *rng.pick(&[4, 12, 40, 10_000]),
             max_attempts: *rng.pick(&[None, None, None, None, Some(1), Some(3)]),
+            check: Check::draw(rng),
+            avoids_check: rng.one_in(2),
             letters,
             too_old: rng.one_in(10).then_some(old),
             options: odds.into_iter().filter(|(_, odds)| rng.one_in(*odds)).map(|(setting, _)| setting).collect(),

@@ -1,13 +1,13 @@
 //! The sinks that write rows and their position to the [table](super::table) in one transaction.
 
-use std::{convert::Infallible, sync::Arc};
+use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream::BoxStream};
 
 use super::{
-    item::{Flow, Item, Payload, items},
+    item::{Flow, Item, Payload, items, note_acks},
     plain_sinks::{answer, check_batch, settle},
-    plan::{Batching, Folding, Recipe, Setting},
+    plan::{Batching, Folding, Recipe, Setting, Site},
     steps::batches,
     table::write_upto,
     world::{Failure, TOO_MANY, World},
@@ -36,7 +36,10 @@ pub(super) async fn in_order(
                 return refuse_whole(world, &batch);
             }
             match write_batch(world, &batch, recipe).await {
-                Ok(()) => Ok(BatchFailures::none()),
+                Ok(()) => {
+                    note_acks(&*batch);
+                    Ok(BatchFailures::none())
+                }
                 Err(failure) => answer(world, &batch, failure),
             }
         }
@@ -75,13 +78,15 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
         async move {
             let item = delivery.payload().item;
             world.may_panic(&[item]);
-            world.may_return_early(200)?;
-            match write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await {
+            world.may_return_early(200, &[item])?;
+            let written = write_upto(world, item.record.stream, vec![item], delivery.sink_position()).await;
+            note_acks(written.is_ok().then_some(&delivery));
+            match written {
                 Ok(()) if world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 Ok(()) => delivery.ack(),
                 Err(failure) if world.declares(failure) => delivery.unavailable(failure),
                 Err(failure) => {
-                    world.blame(&[item], failure);
+                    world.oracle().failed(Site::Sink, [&delivery]);
                     delivery.nack_because(failure);
                 }
             }
@@ -92,17 +97,32 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
     flow.buffer_by_shard(3, write).try_collect().await
 }
 
+/// Adds an item to a fold or a file, or rejects its record if it is bad. A panic comes after the change.
+pub(super) fn add_to_fold(
+    world: &World,
+    delivery: &Delivery<Payload>,
+    add: impl FnOnce(Item),
+) -> Result<usize, Failure> {
+    let item = delivery.payload().item;
+    if world.is_bad_at(Site::Sink, &[item]) {
+        world.oracle().ledger.rejected(&[item]);
+        return Err(Failure::Bug);
+    }
+    add(item);
+    world.may_panic(&[item]);
+    // After a panic, the library tries each record in a fold that it discards (A15).
+    note_acks(world.plan.panics.is_none().then_some(delivery));
+    Ok(1)
+}
+
 pub(super) fn folds(
     world: &Arc<World>,
     flow: Flow,
     folding: Folding,
 ) -> BoxStream<'static, Result<Folded<Rows>, KinesisError>> {
     let world = Arc::clone(world);
-    let add = move |(_, rows): &mut Rows, delivery: &Delivery<Payload>| {
-        rows.push(delivery.payload().item);
-        world.may_panic(&items([delivery]));
-        Ok::<_, Infallible>(1)
-    };
+    let add =
+        move |(_, rows): &mut Rows, delivery: &Delivery<Payload>| add_to_fold(&world, delivery, |item| rows.push(item));
     let folds = flow.fold_by_shard(|first| (first.payload().item.record.stream, Vec::new()), add);
     folds.max_weight(folding.items).max_wait(millis(folding.wait)).boxed()
 }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::{
     item::{Flow, Item, Payload, shards},
     oracle::Place,
+    plan::Site,
     world::{Failure, World},
 };
 use crate::{
@@ -106,6 +107,13 @@ fn store(world: &World, items: &[Item]) -> Outcome {
         Err(_) => return Outcome::Refused(FailureKind::Unreachable),
         Ok(()) => {}
     }
+    if world.is_bad_at(Site::Sink, items) {
+        // The publisher halves the request, and rejects the record that is refused alone.
+        if items.len() == 1 {
+            world.oracle().ledger.rejected(items);
+        }
+        return Outcome::Refused(FailureKind::Rejected);
+    }
     world.collect_letters();
     if world.fails(30) {
         world.oracle().written(Place::Sink, items);
@@ -132,6 +140,7 @@ pub(super) async fn write(world: &Arc<World>, flow: Flow, relaying: Relaying) ->
     let mut sink = publisher.sink(to)?;
     let mut outputs = flow.map_ok(|delivery: Delivery<Payload>| {
         let item = delivery.payload().item;
+        world.oracle().ledger.relayed(item.record);
         let acker = Acker::from(delivery);
         let mut submissions = lock(&submissions);
         let record = Outgoing::new(relaying.key_of(item).to_string(), submissions.len().to_string());

@@ -11,10 +11,12 @@ use std::{
 use futures::{StreamExt, future::ready};
 
 use super::{
+    super::{attempts::DEFAULT_MAX_ATTEMPTS, outages::Checker},
     database::DrawnDatabase,
-    item::{Flow, Item, Payload, RecordId, STREAMS, generation},
+    item::{Flow, Item, Payload, RecordId, STREAMS, Unacked, generation},
+    ledger::Subscriber,
     oracle::MAX_AGE,
-    plan::{Initial, Letters, Obstruction, Setting, Sink},
+    plan::{Initial, Letters, Obstruction, Setting, Sink, Weather},
     starts::AGO,
     world::{Failure, STOP, World},
 };
@@ -29,6 +31,22 @@ use crate::{
     sinks::{archive::Archive, database::sink::DatabaseSink},
     util::mutex::lock,
 };
+
+/// Describes the next subscription of this process.
+pub(super) fn subscriber(world: &World, owner: &Arc<str>) -> Arc<Subscriber> {
+    let (source, has_dead_letters) = (&world.plan.source, has_dead_letters(world));
+    let has_check = !source.avoids_check || has_dead_letters && world.plan.needs_check();
+    Arc::new(Subscriber {
+        owner: Arc::clone(owner),
+        checker: Checker::new(has_check.then_some(source.check), &world.outages),
+        max_attempts: source.max_attempts.or(has_dead_letters.then_some(DEFAULT_MAX_ATTEMPTS)),
+        is_ending: AtomicBool::new(false),
+    })
+}
+
+fn has_dead_letters(world: &World) -> bool {
+    !world.plan.source.needs_dead_letters() || world.faults_are_over.load(Ordering::Relaxed)
+}
 
 /// The settings of a subscription to one of the streams. Those that the plan leaves open differ from one to the next.
 pub(super) fn settings(
@@ -79,11 +97,8 @@ pub(super) fn settings(
     }
     stream = match source.letters {
         Letters::Stream => stream.dead_letter("dead"),
-        Letters::Function => with_dead_letters(Arc::clone(world), index, stream),
-        _ if source.needs_dead_letters() && world.faults_are_over.load(Ordering::Relaxed) => {
-            with_dead_letters(Arc::clone(world), index, stream)
-        }
-        Letters::FilteredErrors | Letters::Errors => stream,
+        _ if has_dead_letters(world) => with_dead_letters(Arc::clone(world), index, stream),
+        _ => stream,
     };
     match archive {
         Some(archive) => archive.resume(stream),
@@ -118,10 +133,11 @@ fn with_claims(world: Arc<World>, index: usize, stream: KinesisStream) -> Kinesi
 }
 
 /// The items of a subscription, without the errors that a program tolerates.
-pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription) -> Flow {
-    let owner = subscription.stats().owner;
+pub(super) fn flow(world: &Arc<World>, index: usize, subscription: Subscription, subscriber: Arc<Subscriber>) -> Flow {
+    let owner = Arc::clone(&subscriber.owner);
     let lifecycle = Arc::clone(&subscription.context().lifecycle);
-    let mut watch = Watch { world: Arc::clone(world), index, owner, lifecycle, held: BTreeMap::new() };
+    let (held, latest) = Default::default();
+    let mut watch = Watch { world: Arc::clone(world), index, owner, subscriber, lifecycle, held, latest };
     let observe = move |result| {
         ready(match result {
             Ok(delivery) => Some(Ok(watch.delivered(delivery))),
@@ -156,9 +172,12 @@ struct Watch {
     world: Arc<World>,
     index: usize,
     owner: Arc<str>,
+    subscriber: Arc<Subscriber>,
     lifecycle: Arc<Lifecycle>,
     /// The records that the pipeline may still hold, by generation.
     held: BTreeMap<(usize, u64), Vec<Weak<()>>>,
+    /// The latest delivery of each record: its epoch, its generation, and its parts that are not acknowledged.
+    latest: BTreeMap<RecordId, (u64, u64, Unacked)>,
 }
 
 impl Watch {
@@ -168,13 +187,21 @@ impl Watch {
         if !self.world.plan.resumes() || matches!(self.world.plan.obstruction, Some(Obstruction::Sink { .. })) {
             lock(&self.world.obstructed).delivered(record, &self.owner, self.world.clock.millis());
         }
-        let (mut oracle, payload) = (self.world.oracle(), Payload { item: Item::whole(record), held: Arc::new(()) });
+        let payload = Payload { item: Item::whole(record), held: Arc::new(()), unacked: Unacked::one() };
+        let violation = self.check_repeat(record, &delivery, &payload.unacked);
+        let mut oracle = self.world.oracle();
         oracle.note(&format!(
             "{} gets {record:?}, epoch {}, attempt {}",
             self.owner,
             delivery.epoch(),
             delivery.attempt()
         ));
+        if let Some(violation) = violation {
+            oracle.violate(violation);
+        }
+        if !delivery.is_probe() {
+            oracle.ledger.delivered(record, &delivery, &self.subscriber);
+        }
         let held = self.held.entry(generation(&delivery)).or_default();
         held.retain(|record| record.strong_count() > 0);
         held.extend((!delivery.is_probe()).then(|| Arc::downgrade(&payload.held)));
@@ -183,6 +210,24 @@ impl Watch {
         }
         drop(oracle);
         delivery.map(|_| payload)
+    }
+
+    /// Says why this delivery must not happen, if the record has been acknowledged or has no attempt left.
+    fn check_repeat(&mut self, record: RecordId, delivery: &Delivery, unacked: &Unacked) -> Option<String> {
+        if delivery.is_probe() {
+            let is_searching = self.world.oracle().ledger.has_suspect(self.index);
+            return (!is_searching).then(|| format!("repeated: {record:?} is a probe, although nothing has crashed"));
+        }
+        if self.subscriber.max_attempts.is_some_and(|max| delivery.attempt() > max) {
+            return Some(format!("too often: {record:?} is delivered for attempt {}", delivery.attempt()));
+        }
+        let (plan, now) = (&self.world.plan, generation(delivery).1);
+        let (epoch, before, unacked) = self.latest.insert(record, (delivery.epoch(), now, unacked.clone()))?;
+        // In calm weather, no lease moves or expires until the faults are over.
+        let keeps_leases = plan.weather == Weather::Calm && !self.world.faults_are_over.load(Ordering::Relaxed);
+        let is_same_read = (epoch, before) == (delivery.epoch(), now) || keeps_leases && !plan.may_rewind();
+        (is_same_read && unacked.is_none())
+            .then(|| format!("repeated: {record:?} was acknowledged under epoch {epoch}"))
     }
 
     /// Whether an error goes on to the sink.

@@ -18,11 +18,11 @@ use tokio::{
 };
 
 use super::{
-    item::{Flow, Item, Payload, generation, items},
+    item::{Flow, Item, Payload, generation, items, note_acks},
     lockstep::in_lockstep,
     oracle::Place,
-    plan::{BadRecordSite, Batching, GroupBy, Queue, Step, Verdict},
-    world::World,
+    plan::{Batching, GroupBy, Queue, Site, Step, Verdict},
+    world::{Failure, World},
 };
 use crate::{
     AckSet, Batches, ChunkStreamExt, Delivery, DeliveryStreamExt, HandlerError, KinesisError,
@@ -32,31 +32,34 @@ use crate::{
 /// Puts the step with this index behind a flow.
 pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
     let world = Arc::clone(world);
-    let is_parallel = world.plan.parallel[at];
+    let (is_parallel, site) = (world.plan.parallel[at], Site::Step(at));
     match world.plan.steps[at] {
         Step::Split(most) => {
             let split = move |whole: &Payload| {
-                world.may_panic(&[whole.item]);
-                let parts = whole.item.parts(at, most).map(|item| Payload { item, held: Arc::clone(&whole.held) });
-                Ok::<_, Infallible>(parts.collect::<Vec<_>>())
+                world.may_panic_at(site, whole.item);
+                let parts: Vec<_> = whole.item.parts(at, most).map(|item| Payload { item, ..whole.clone() }).collect();
+                whole.unacked.split(parts.len());
+                Ok::<_, Infallible>(parts)
             };
             let parts = flow.split_each(split);
             if is_parallel { parts.parallel().threads(1 + at).boxed() } else { parts.boxed() }
         }
         Step::Filter => {
             let keeps = move |delivery: &Delivery<Payload>| {
-                world.may_panic(&items([delivery]));
-                delivery.payload().item.is_kept(at)
+                world.may_panic_at(site, delivery.payload().item);
+                let is_kept = delivery.payload().item.is_kept(at);
+                note_acks((!is_kept).then_some(delivery));
+                is_kept
             };
             flow.filter_acking(keeps).boxed()
         }
         Step::Decode(odds) => {
             let decode = move |payload: &Payload| {
                 world.may_panic(&[payload.item]);
-                if !world.fails(odds) {
+                if !world.fails(odds) && !world.is_bad_at(site, &[payload.item]) {
                     return Ok(payload.clone());
                 }
-                world.oracle().blame(&[payload.item]);
+                world.oracle().ledger.rejected(&[payload.item]);
                 Err("malformed")
             };
             let decoded = flow.decode_each(decode);
@@ -64,8 +67,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
         }
         Step::Unordered { n, slow } => {
             let of_errors = world.plan.passes_errors_after(at).then(|| Arc::clone(&world));
-            let may_fail = move |delivery| {
-                of_errors.as_ref().map_or(Ok(()), |world| world.may_return_early(200))?;
+            let may_fail = move |delivery: Delivery<Payload>| {
+                of_errors.as_ref().map_or(Ok(()), |world| world.may_return_early(200, &items([&delivery])))?;
                 Ok(delivery)
             };
             let looked_up = flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n);
@@ -74,8 +77,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
         Step::Buffered { n, slow } => {
             flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffered(n).boxed()
         }
-        Step::BufferBy { queue, n, fails } => buffer_by(world, flow, (queue, n), fails),
-        Step::Retrying { n, slow, odds } => retrying(world, flow, (n, slow), odds, is_parallel),
+        Step::BufferBy { queue, n, fails } => buffer_by(world, flow, site, (queue, n), fails),
+        Step::Retrying { n, slow, odds } => retrying(world, flow, at, (n, slow), odds),
         Step::Chunks(n) if world.needs_traffic() => flow.chunks(n).flat_map(stream::iter).boxed(),
         Step::Chunks(n) | Step::ChunksTimeout(n) => flow.chunks_timeout(n, millis(400)).flat_map(stream::iter).boxed(),
         Step::Batches(batching) => batches(&world, flow, batching)
@@ -84,7 +87,7 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             .boxed(),
         Step::Resequence => resequence(world, flow),
         Step::Fail(verdict, odds) => {
-            flow.try_filter_map(move |delivery| ready(Ok(fail(&world, delivery, verdict, odds)))).boxed()
+            flow.try_filter_map(move |delivery| ready(Ok(fail(&world, site, delivery, verdict, odds)))).boxed()
         }
         Step::Tee(within) => {
             tee(flow, move |part| drop(tokio::spawn(write_part(Arc::clone(&world), at, within, part))))
@@ -133,19 +136,27 @@ fn delay<T: Send + 'static>(world: Arc<World>, slow: u64, value: T) -> BoxFuture
     .boxed()
 }
 
-/// Passes a delivery on, or once in `odds` times settles it.
-fn fail(world: &World, delivery: Delivery<Payload>, verdict: Verdict, odds: u64) -> Option<Delivery<Payload>> {
-    if !world.fails(odds) {
+/// Passes a delivery on, or settles it: once in `odds` times, and if it is bad.
+fn fail(
+    world: &World,
+    site: Site,
+    delivery: Delivery<Payload>,
+    verdict: Verdict,
+    odds: u64,
+) -> Option<Delivery<Payload>> {
+    if !world.fails(odds) && !world.is_bad_at(site, &items([&delivery])) {
         return Some(delivery);
     }
-    give_back(world, delivery, verdict);
+    give_back(world, site, delivery, verdict);
     None
 }
 
-pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Verdict) {
+pub(super) fn give_back(world: &World, site: Site, delivery: Delivery<Payload>, verdict: Verdict) {
     world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
-    if !matches!(verdict, Verdict::Unavailable | Verdict::NackAfter) {
-        world.oracle().blame(&items([&delivery]));
+    match verdict {
+        Verdict::Nack | Verdict::Drop => world.oracle().failed(site, [&delivery]),
+        Verdict::Reject => world.oracle().ledger.rejected(&items([&delivery])),
+        Verdict::NackAfter | Verdict::Unavailable => {}
     }
     match verdict {
         Verdict::Nack => delivery.nack(),
@@ -156,7 +167,7 @@ pub(super) fn give_back(world: &World, delivery: Delivery<Payload>, verdict: Ver
     }
 }
 
-fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: bool) -> Flow {
+fn buffer_by(world: Arc<World>, flow: Flow, site: Site, (queue, n): (Queue, usize), fails: bool) -> Flow {
     let of_keys = Arc::clone(&world);
     let key = move |delivery: &Delivery<Payload>| {
         of_keys.may_panic(&items([delivery]));
@@ -167,7 +178,7 @@ fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: b
         async move {
             world.dawdle(1_000).await;
             world.may_panic(&items([&delivery]));
-            Ok::<_, KinesisError>(if fails { fail(&world, delivery, Verdict::Nack, 15) } else { Some(delivery) })
+            Ok::<_, KinesisError>(if fails { fail(&world, site, delivery, Verdict::Nack, 15) } else { Some(delivery) })
         }
         .boxed()
     };
@@ -179,31 +190,47 @@ fn buffer_by(world: Arc<World>, flow: Flow, (queue, n): (Queue, usize), fails: b
     results.try_filter_map(|passed| ready(Ok(passed))).boxed()
 }
 
-fn retrying(world: Arc<World>, flow: Flow, (n, slow): (usize, u64), odds: u64, is_parallel: bool) -> Flow {
+fn retrying(world: Arc<World>, flow: Flow, at: usize, (n, slow): (usize, u64), odds: u64) -> Flow {
+    let (is_parallel, site) = (world.plan.parallel[at], Site::Step(at));
     let slots = Arc::new(Semaphore::new(n));
     let look_up = async move |delivery: &Delivery<Payload>| {
-        let _slot = take_slot(&world, &slots);
-        world.check_limit()?;
-        world.dawdle(slow).await;
-        world.may_panic(&items([delivery]));
-        if world.is_bad_at(BadRecordSite::Lookup, &items([delivery])) {
-            world.oracle().blame(&items([delivery]));
-            anyhow::bail!("the lookup has no such key");
-        }
-        if !world.fails(odds) {
+        let (_slot, item) = (take_slot(&world, &slots), delivery.payload().item);
+        if world.skips(site, item) {
             return Ok(delivery.payload().clone());
         }
-        world.oracle().blame(&items([delivery]));
-        let error: anyhow::Error = match world.below(12) {
-            0 => HandlerError::reject("malformed").into(),
-            1 => HandlerError::unavailable("the lookup is down").into(),
-            _ => anyhow::anyhow!("the lookup is busy"),
+        world.check_limit()?;
+        world.unless_timed_out(vec![item], world.dawdle(slow)).await;
+        world.may_panic(&[item]);
+        let error: anyhow::Error = if world.plan.looks_up_in_sink && world.is_down() {
+            Failure::Down.into()
+        } else if world.is_bad_at(site, &[item]) {
+            anyhow::anyhow!("the lookup has no such key")
+        } else if !world.fails(odds) {
+            world.cache(item);
+            return Ok(delivery.payload().clone());
+        } else if world.fails(6) {
+            return Err(verdict_of_lookup(&world, item).into());
+        } else {
+            anyhow::anyhow!("the lookup is busy")
         };
-        world.oracle().note(&format!("the lookup of {:?} fails: {error}", delivery.payload().item));
+        world.oracle().note(&format!("the lookup of {item:?} fails: {error}"));
+        world.oracle().failed(site, [delivery]);
         Err(error)
     };
     let looked_up = flow.map_retrying(n, look_up);
     if is_parallel { looked_up.parallel().boxed() } else { looked_up.boxed() }
+}
+
+/// An answer of a lookup that uses no attempt.
+fn verdict_of_lookup(world: &World, item: Item) -> HandlerError {
+    let error = if world.below(2) == 0 {
+        world.oracle().ledger.rejected(&[item]);
+        HandlerError::reject("malformed")
+    } else {
+        HandlerError::unavailable("the lookup is down")
+    };
+    world.oracle().note(&format!("the lookup of {item:?} fails: {error}"));
+    error
 }
 
 /// Checks that no more calls run at once than there are slots.
@@ -230,6 +257,7 @@ fn resequence(world: Arc<World>, flow: Flow) -> Flow {
 /// Makes two parts of each delivery, and hands the second one to `aside`.
 fn tee(flow: Flow, aside: impl Fn(Delivery<Payload>) + Send + 'static) -> Flow {
     let split = move |delivery: Delivery<Payload>| {
+        delivery.payload().unacked.split(2);
         let mut parts = delivery.split(|payload| [payload.clone(), payload]);
         aside(parts.remove(1));
         parts.remove(0)
@@ -240,15 +268,20 @@ fn tee(flow: Flow, aside: impl Fn(Delivery<Payload>) + Send + 'static) -> Flow {
 async fn write_part(world: Arc<World>, at: usize, within: u64, part: Delivery<Payload>) {
     world.dawdle(within).await;
     match world.insert(Place::Tee(at), items([&part])).await {
-        Ok(()) => part.ack(),
+        Ok(()) => {
+            note_acks([&part]);
+            part.ack();
+        }
         Err(failure) => {
             world.oracle().note(&format!("the second sink gives {:?} back", part.payload().item));
+            world.oracle().failed(Site::Step(at), [&part]);
             part.nack_because(failure);
         }
     }
 }
 
-async fn write_sets(world: Arc<World>, at: usize, period: u64, mut parts: mpsc::UnboundedReceiver<Delivery<Payload>>) {
+async fn write_sets(world: Arc<World>, at: usize, period: u64, parts: mpsc::UnboundedReceiver<Delivery<Payload>>) {
+    let mut parts = parts.filter_map(|part| ready(admit_to_set(&world, Site::Step(at), part)));
     while let Some(first) = parts.next().await {
         let (due, mut rows, mut acks) = (Instant::now() + millis(period), items([&first]), AckSet::from_iter([first]));
         while let Ok(Some(part)) = timeout_at(due, parts.next()).await {
@@ -257,11 +290,20 @@ async fn write_sets(world: Arc<World>, at: usize, period: u64, mut parts: mpsc::
         }
         if world.fails(5) {
             world.oracle().note(&format!("the second sink gives the set {rows:?} back"));
-            world.oracle().blame(&rows);
             acks.nack();
         } else {
             world.oracle().written(Place::Tee(at), &rows);
             acks.ack();
         }
     }
+}
+
+/// Nacks a bad record, because a set that failed for it would be read again without end (A10).
+pub(super) fn admit_to_set(world: &World, site: Site, delivery: Delivery<Payload>) -> Option<Delivery<Payload>> {
+    if world.is_bad_at(site, &items([&delivery])) {
+        give_back(world, site, delivery, Verdict::Nack);
+        return None;
+    }
+    note_acks([&delivery]);
+    Some(delivery)
 }

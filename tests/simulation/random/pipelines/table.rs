@@ -8,6 +8,7 @@ use std::{
 use super::{
     item::{Item, RecordId, shards},
     oracle::Place,
+    plan::Site,
     world::{Failure, World},
 };
 use crate::{
@@ -80,7 +81,7 @@ pub(super) async fn commit_together(
     rows: Vec<Item>,
     moves: Vec<(Transaction, Option<SinkPosition>)>,
 ) -> Result<(), Failure> {
-    let shards = shards(&rows);
+    let (shards, tried) = (shards(&rows), rows.clone());
     let commit = move |world: &World| {
         let mut table = lock(&world.table.0);
         let is_unchanged = |Transaction { key, epoch, stored }: &Transaction| {
@@ -88,6 +89,9 @@ pub(super) async fn commit_together(
         };
         if !moves.iter().all(|(transaction, _)| is_unchanged(transaction)) {
             return Err(Failure::Overtaken);
+        }
+        if world.is_bad_at(Site::Sink, &rows) {
+            return Err(Failure::Bug);
         }
         world.oracle().written(Place::Sink, &rows);
         for (Transaction { key, epoch, .. }, to) in moves {
@@ -100,7 +104,7 @@ pub(super) async fn commit_together(
         }
         Ok(())
     };
-    world.call(shards, commit).await
+    world.unless_timed_out(tried, world.call(shards, commit)).await
 }
 
 /// Checks that the sink has all rows up to a stored position, even if no restart resumes there (Z4).

@@ -16,12 +16,16 @@ use tokio::{
 };
 
 use super::{
+    super::{
+        outages::Outages,
+        shortcut::{KINDS, Shortcuts},
+    },
     archive::Bucket,
     content::Content,
     item::{Item, shards},
     obstruction::Obstructed,
     oracle::{Oracle, Place},
-    plan::{BadRecordSite, Plan, Setting, Weather},
+    plan::{Plan, Setting, Site, Weather},
     table::Table,
 };
 use crate::{
@@ -66,8 +70,8 @@ pub(super) struct World {
     pub(super) names: Mutex<BTreeSet<(usize, String)>>,
     /// The streams whose bounded read was reported as complete.
     pub(super) complete: Mutex<BTreeSet<usize>>,
-    /// The sink is down until this time.
-    pub(super) down_until: AtomicU64,
+    pub(super) outages: Arc<Outages>,
+    shortcuts: Mutex<Shortcuts>,
     /// No pipeline answers `unavailable`.
     pub(super) is_outage_undeclared: AtomicBool,
     pub(super) obstructed: Mutex<Obstructed>,
@@ -95,7 +99,8 @@ impl World {
             bucket: Bucket::default(),
             names: Mutex::default(),
             complete: Mutex::default(),
-            down_until: AtomicU64::new(0),
+            outages: Outages::new(clock.clone()),
+            shortcuts: Mutex::new(Shortcuts::new(plan.shortcut)),
             is_outage_undeclared: AtomicBool::new(false),
             obstructed: Mutex::default(),
             is_repaired: AtomicBool::new(false),
@@ -125,9 +130,10 @@ impl World {
     }
 
     /// Fails once in `odds` times under `ack_on_drop()`, so that a `?` drops the caller's records and ends the program.
-    pub(super) fn may_return_early(&self, odds: u64) -> Result<(), KinesisError> {
+    pub(super) fn may_return_early(&self, odds: u64, items: &[Item]) -> Result<(), KinesisError> {
         if self.plan.has(Setting::AckOnDrop) && self.plan.weather != Weather::Calm && self.fails(odds) {
             self.oracle().note("a function returns early");
+            self.oracle().ledger.returns_early(items);
             return Err(testing::error(ErrorClass::Lasting));
         }
         Ok(())
@@ -136,11 +142,23 @@ impl World {
     /// Panics now and then, in a function that has these items.
     pub(super) fn may_panic(&self, items: &[Item]) {
         if self.plan.panics.is_some_and(|odds| self.fails(odds)) {
-            self.oracle().note(&format!("a function panics for {items:?}"));
-            self.oracle().blame(items);
-            self.panics.fetch_add(1, Ordering::Relaxed);
-            resume_unwind(Box::new(DRAWN_PANIC));
+            self.panic(items);
         }
+    }
+
+    /// Panics if the item is bad at this site, and otherwise now and then.
+    pub(super) fn may_panic_at(&self, site: Site, item: Item) {
+        if self.is_bad_at(site, &[item]) {
+            self.panic(&[item]);
+        }
+        self.may_panic(&[item]);
+    }
+
+    fn panic(&self, items: &[Item]) -> ! {
+        self.oracle().note(&format!("a function panics for {items:?}"));
+        self.oracle().blame(items);
+        self.panics.fetch_add(1, Ordering::Relaxed);
+        resume_unwind(Box::new(DRAWN_PANIC));
     }
 
     /// Notes that a panic has ended the pipeline of a process. With the settings, that takes ten panics (A15).
@@ -151,14 +169,12 @@ impl World {
         }
     }
 
-    /// Notes that the sink has failed these items. An outage of the whole sink is no fault of theirs.
-    pub(super) fn blame(&self, items: &[Item], failure: Failure) {
-        let until = self.down_until.load(Ordering::Relaxed);
-        if failure == Failure::Down && self.clock.millis() < until {
-            self.oracle().failed_in_outage(items, until);
-        } else {
-            self.oracle().blame(items);
-        }
+    /// Runs a call for these items, and blames them if the library cancels it, as it does at a timeout.
+    pub(super) async fn unless_timed_out<T>(&self, items: Vec<Item>, call: impl Future<Output = T>) -> T {
+        let mut unfinished = Unfinished { world: self, items };
+        let answer = call.await;
+        unfinished.items.clear();
+        answer
     }
 
     /// Does what the error asks for, if it says that the sink has lost rows since it adopted the checkpoints.
@@ -202,9 +218,9 @@ impl World {
         self.plan.has_chunks() && !self.is_repaired.load(Ordering::Relaxed)
     }
 
-    /// Whether the sink was ever down.
-    pub(super) fn has_had_an_outage(&self) -> bool {
-        self.down_until.load(Ordering::Relaxed) > 0
+    /// Whether all calls fail. An obstruction fails only those that write rows.
+    pub(super) fn is_down(&self) -> bool {
+        self.outages.is_down() && !lock(&self.obstructed).is_active()
     }
 
     /// How many of so many items are within the limit of the service. No record is to blame for the others.
@@ -230,7 +246,7 @@ impl World {
     /// Fails if the sink is down, and now and then by chance.
     pub(super) fn admit(&self, shards: &[u64]) -> Result<(), Failure> {
         lock(&self.obstructed).admit(shards, self.clock.millis())?;
-        if self.clock.millis() < self.down_until.load(Ordering::Relaxed) {
+        if self.is_down() {
             return Err(Failure::Down);
         }
         if self.fails(25) { Err(Failure::Refused) } else { Ok(()) }
@@ -257,25 +273,65 @@ impl World {
     }
 
     /// Whether the function at this site fails a call with these items, because one of them is bad.
-    pub(super) fn is_bad_at(&self, site: BadRecordSite, items: &[Item]) -> bool {
-        self.plan.bad_record_site() == Some(site) && self.oracle().has_bad(items)
+    pub(super) fn is_bad_at(&self, site: Site, items: &[Item]) -> bool {
+        self.oracle().has_bad(site, items)
     }
 
-    /// Writes to a sink that tolerates repeats.
+    /// Whether the function at this site succeeds for an item without a call.
+    pub(super) fn skips(&self, site: Site, item: Item) -> bool {
+        let is_repeat = self.oracle().is_repeat(site, item);
+        lock(&self.shortcuts).skips(kind(item), is_repeat, self.clock.millis()) && !self.is_bad_at(site, &[item])
+    }
+
+    /// Notes that a call for this item has succeeded.
+    pub(super) fn cache(&self, item: Item) {
+        lock(&self.shortcuts).called(kind(item), self.clock.millis());
+    }
+
+    /// Writes to a sink that tolerates repeats. An item that needs no call counts as written if the others are.
     pub(super) async fn insert(self: &Arc<Self>, place: Place, items: Vec<Item>) -> Result<(), Failure> {
-        let (shards, tried) = (shards(&items), items.clone());
-        let insert = move |world: &Self| {
-            if place == Place::Sink && world.is_bad_at(BadRecordSite::Sink, &items) {
-                return Err(Failure::Bug);
-            }
-            world.oracle().written(place, &items);
-            Ok(())
-        };
-        self.call(shards, insert).await.inspect_err(|failure| self.blame(&tried, *failure))
+        let site = if let Place::Tee(at) = place { Site::Step(at) } else { Site::Sink };
+        let (skipped, sent): (Vec<Item>, Vec<Item>) =
+            items.iter().partition(|item| place == Place::Sink && self.skips(site, **item));
+        if skipped.is_empty() || !sent.is_empty() {
+            let rows = sent.clone();
+            let insert = move |world: &Self| {
+                if world.is_bad_at(site, &rows) {
+                    return Err(Failure::Bug);
+                }
+                world.oracle().written(place, &rows);
+                Ok(())
+            };
+            self.unless_timed_out(items, self.call(shards(&sent), insert)).await?;
+            sent.into_iter().for_each(|item| self.cache(item));
+        }
+        if !skipped.is_empty() {
+            self.oracle().written(place, &skipped);
+        }
+        Ok(())
     }
 
     /// Whether a pipeline may answer a failure with `unavailable`.
     pub(super) fn declares(&self, failure: Failure) -> bool {
         failure == Failure::Down && !self.is_outage_undeclared.load(Ordering::Relaxed) && self.below(2) == 0
+    }
+}
+
+/// The kind of an item, by which handlers ignore and cache.
+fn kind(item: Item) -> usize {
+    usize::try_from(item.hash(13, KINDS as u64)).unwrap()
+}
+
+/// Blames the items of a call that is dropped before its end.
+struct Unfinished<'a> {
+    world: &'a World,
+    items: Vec<Item>,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if !self.items.is_empty() {
+            self.world.oracle().blame(&self.items);
+        }
     }
 }
