@@ -13,12 +13,13 @@ use tokio::time::{Instant, sleep, timeout};
 use self::world::{Fate, Program, Shape, Trouble, World};
 use crate::{
     DeadLetter, Delivery, Health, KinesisError,
-    simulation::model::harness::{CapturedLogs, Harness, millis, name, range, reliable, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, millis, name, range, reliable, seconds, works},
     stats::Stall,
     util::mutex::lock,
 };
 
 mod drawn;
+mod outages;
 mod world;
 
 const STARTS_PER_RECORD: usize = 15;
@@ -75,6 +76,19 @@ async fn the_record_is_found_far_beyond_the_checkpoint() {
     world.poison(&["a8765"], Fate::Aborts);
     finish(&world, 1, 9_000, &["a8765"]).await;
     assert!(world.starts() <= STARTS_PER_RECORD, "{}", world.starts());
+}
+
+// A18
+#[tokio::test(start_paused = true)]
+async fn the_search_outlasts_the_throttling_of_large_records() {
+    for shape in [Shape::Loop, Shape::Chunks] {
+        let world = World::new(&["a"], Program::of(shape));
+        lock(&world.state).quotas = Some(Arc::default());
+        (0..3_000).for_each(|_| world.harness.kinesis.put_bytes("a", 5_000));
+        world.poison(&["a150"], Fate::Aborts);
+        finish(&world, 1, 3_000, &["a150"]).await;
+        assert!(world.starts() <= STARTS_PER_RECORD, "{shape:?}: {}", world.starts());
+    }
 }
 
 // A18, Z1
@@ -221,7 +235,7 @@ async fn a_record_of_one_consumer_is_not_blamed_for_that_of_another_in_the_same_
         let instance = harness.instance(&start.to_string());
         let consume = async |consumer: &'static str, takes, bad| {
             let letters = Arc::clone(&letters);
-            let stream = reliable().consumer(consumer).dead_letter_with(move |letter: DeadLetter| {
+            let stream = reliable().sink_check(works).consumer(consumer).dead_letter_with(move |letter: DeadLetter| {
                 lock(&letters).push(format!("{consumer} {}", letter.record().sequence_number()));
                 ready(Ok::<_, KinesisError>(()))
             });
@@ -247,7 +261,7 @@ async fn the_record_is_found_although_its_groups_wait_behind_the_backlog_of_othe
     }
     let run = async |start: usize| {
         let letters = Arc::clone(&letters);
-        let stream = reliable().dead_letter_with(move |_| {
+        let stream = reliable().sink_check(works).dead_letter_with(move |_| {
             *lock(&letters) += 1;
             ready(Ok::<_, KinesisError>(()))
         });

@@ -1,16 +1,17 @@
 //! Bad records become dead letters, also where no new record can pass them.
 
 use futures::future::join;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{
-    ENDINGS, Handle, HandleInKeyOrder, KeyedLoop, Loop, ORDERED, Process, ProcessChunks, ProcessInOrder, Table, index,
-    letters, put_with_keys, with_letters,
+    ENDINGS, Habit, Handle, HandleInKeyOrder, KeyedLoop, Loop, ORDERED, Scenes, Table, UNORDERED, index, letters,
+    put_with_keys,
 };
 use crate::{
     Delivery, DeliveryStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, millis, name, seconds},
+        model::harness::{Harness, millis, name, seconds},
         sinks::database::dead,
     },
 };
@@ -32,9 +33,8 @@ async fn one_bad_record_in_each_ordered_key_does_not_stop_the_service() {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 1_800, keys);
         let table = Table::new().refusing(|record| (100..112).contains(&index(record)));
-        ending.serve(&harness, with_letters(), &table, 400).await.unwrap();
-        assert_eq!((table.len(), letters(&harness)), (1_788, 12), "{ending:?}, {keys}");
-        assert!(table.repeats() <= 12, "{ending:?}, {keys}");
+        ending.serve(&harness, table.stream(), &table, 400).await.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (1_788, 12, 0), "{ending:?}, {keys}");
         table.assert_no_older_value((ending, keys));
     }
 }
@@ -46,10 +46,8 @@ async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 200, 50);
         let table = Table::new().refusing(|record| (48..78).contains(&index(record)));
-        ending.serve(&harness, with_letters().max_in_flight(12), &table, 900).await.unwrap();
-        // The last bad records leave room, and may wait for the next record.
-        assert_eq!(table.len(), 170, "{ending:?}");
-        assert!((19..=30).contains(&letters(&harness)), "{ending:?}");
+        ending.serve(&harness, table.stream().max_in_flight(12), &table, 900).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (170, 30), "{ending:?}");
     }
 }
 
@@ -58,7 +56,7 @@ async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
 async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard() {
     for (ending, bad) in [Handle, Loop].into_iter().flat_map(|ending| (4..9).map(move |bad| (ending, bad))) {
         let (harness, table) = split_after(bad);
-        ending.serve(&harness, with_letters().max_buffered_bytes(4_096).read_limit(2), &table, 300).await.unwrap();
+        ending.serve(&harness, table.stream().max_buffered_bytes(4_096).read_limit(2), &table, 300).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}");
     }
 }
@@ -68,21 +66,20 @@ async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard()
 async fn bad_records_at_the_end_of_a_shard_do_not_block_its_children() {
     for (ending, bad) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 20)]) {
         let (harness, table) = split_after(bad);
-        ending.serve(&harness, with_letters(), &table, 500).await.unwrap();
-        assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}, {bad}");
-        // In order, each bad record is an incident of its own. Ten at once also need a probe to end their "outage".
-        let most = if ending == ProcessInOrder { bad } else { bad.min(2) };
-        assert!(table.repeats() <= most, "{} repeats, {ending:?}, {bad}", table.repeats());
+        ending.serve(&harness, table.stream(), &table, 500).await.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (400 - bad, bad, 0), "{ending:?}, {bad}");
     }
 }
 
 // B3, H1, A17
 #[tokio::test(start_paused = true)]
 async fn that_holds_whenever_a_deploy_comes() {
-    for (ending, remembers) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
-        for (bad, deploy_at) in [(20, 3), (20, 25), (20, 45), (3, 10), (3, 25), (3, 45)] {
+    let deploys = [(20, 3), (20, 25), (20, 45), (3, 10), (3, 25), (3, 45)];
+    for (row, ending) in ENDINGS.into_iter().enumerate() {
+        let cases = deploys.into_iter().flat_map(|deploy| [(deploy, false), (deploy, true)]);
+        for ((bad, deploy_at), remembers) in sampled(5, cases.cycle().skip(row).take(12)) {
             let (harness, table) = split_after(bad);
-            let stream = || if remembers { with_letters().remember_acks() } else { with_letters() };
+            let stream = || if remembers { table.stream().remember_acks() } else { table.stream() };
             ending.serve(&harness, stream(), &table, deploy_at).await.unwrap();
             ending.serve(&harness, stream(), &table, 500).await.unwrap();
             let scene = (ending, remembers, bad, deploy_at);
@@ -91,35 +88,16 @@ async fn that_holds_whenever_a_deploy_comes() {
     }
 }
 
-// B3, A17
-#[tokio::test(start_paused = true)]
-async fn after_a_deploy_the_probe_is_no_record_that_was_filtered_out() {
-    for (remembers, bad) in [(false, "a20"), (true, "a20"), (true, "a8")] {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(move |record| record == bad));
-        harness.kinesis.put("a", 21);
-        harness.kinesis.split("a", ["b", "c"]);
-        harness.kinesis.put("b", 1);
-        for time in [5, 60] {
-            let stream = if remembers { with_letters().remember_acks() } else { with_letters() };
-            let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(time)));
-            let kept = records.filter_acking(|record| index(name(record)).is_multiple_of(4) && name(record) != "a16");
-            let kept = kept.filter_acking(|record| name(record) != "a20" || bad == "a20");
-            Handle.run(kept, &table).await.unwrap();
-        }
-        assert_eq!((letters(&harness), harness.checkpoint("b").await.as_str()), (1, "after b0"), "{remembers}, {bad}");
-    }
-}
-
 // B3, H1
 #[tokio::test(start_paused = true)]
-async fn a_bad_record_that_begins_a_child_is_tested_with_a_record_of_the_parent() {
+async fn a_bad_record_that_begins_a_child_is_set_aside() {
     for ending in ORDERED {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "b0"));
         harness.kinesis.put_keys("a", "kkk");
         harness.kinesis.split("a", ["b", "c"]);
         harness.kinesis.put_keys("b", "kkk");
-        ending.serve(&harness, with_letters(), &table, 60).await.unwrap();
-        assert_eq!((table.len(), letters(&harness), table.repeats()), (5, 1, 1), "{ending:?}");
+        ending.serve(&harness, table.stream(), &table, 60).await.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (5, 1, 0), "{ending:?}");
         table.assert_no_older_value(ending);
     }
 }
@@ -132,7 +110,7 @@ async fn a_job_ends_although_some_of_its_records_are_bad() {
         put_with_keys(&harness, 100, 50);
         harness.kinesis.put("z", 1);
         let table = Table::new().refusing(move |record| record.starts_with('a') && bad.contains(&index(record)));
-        ending.serve(&harness, with_letters().stop_at_tip(), &table, 900).await.unwrap();
+        ending.serve(&harness, table.stream().stop_at_tip(), &table, 900).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (101 - letters_due, letters_due), "{ending:?}");
         assert!(harness.millis() < 900_000, "{ending:?}");
     }
@@ -140,15 +118,18 @@ async fn a_job_ends_although_some_of_its_records_are_bad() {
 
 // B3, B6
 #[tokio::test(start_paused = true)]
-async fn a_job_waits_for_a_probe_that_takes_longer_than_its_patience() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 2);
-    let write = async |record: &Delivery| {
-        sleep(seconds(if name(record) == "a0" { 300 * u64::from(record.attempt() - 1) } else { 0 })).await;
-        if name(record) == "a1" { Err("bad") } else { Ok(()) }
-    };
-    harness.instance("me").subscribe(with_letters().stop_at_tip()).await.handle(8, write).await.unwrap();
-    assert_eq!(letters(&harness), 1);
+async fn a_job_ends_although_2_000_of_its_records_are_bad() {
+    let mut scenes = Scenes::default();
+    let sizes = UNORDERED.map(|ending| (ending, scaled(260, 2_000))).into_iter().chain([(Handle, scaled(2_000, 260))]);
+    for scene @ (ending, bad) in sizes {
+        let table = Table::new().with(Habit::Inserts).refusing(|record| index(record) % 2 == 1);
+        let harness = Harness::new(&["a"]);
+        put_with_keys(&harness, 2 * bad, 50);
+        let result = ending.serve(&harness, table.stream().stop_at_tip(), &table, 900).await;
+        let outcome = (result.is_ok(), harness.millis() < 900_000, table.len(), letters(&harness));
+        scenes.expect(scene, &outcome, &(true, true, bad, bad));
+    }
+    scenes.assert_all_right();
 }
 
 // B3, B6
@@ -161,16 +142,16 @@ async fn a_job_waits_for_first_attempts_that_take_longer_than_its_patience() {
         sleep(seconds(150)).await;
         Ok(())
     };
-    harness.instance("me").subscribe(with_letters().stop_at_tip()).await.handle(8, write).await.unwrap();
+    harness.instance("me").subscribe(Table::new().stream().stop_at_tip()).await.handle(8, write).await.unwrap();
     assert_eq!(letters(&harness), 1);
 }
 
 // B3, B11
 #[tokio::test(start_paused = true)]
-async fn a_step_that_slow_retries_keep_full_gets_its_probe() {
+async fn a_step_that_slow_retries_keep_full_gives_its_bad_records_up() {
     let (harness, table) = split_after(40);
     let table = table.failing_after(seconds(10));
-    let records = harness.instance("me").subscribe(with_letters()).await.close_on(sleep(seconds(900)));
+    let records = harness.instance("me").subscribe(table.stream()).await.close_on(sleep(seconds(900)));
     let found = records.map_retrying(8, async |record| table.write([record]).await).timeout(seconds(30));
     found.handle(8, async |_| Ok::<_, &str>(())).await.unwrap();
     assert_eq!((table.len(), letters(&harness)), (360, 40));
@@ -178,7 +159,7 @@ async fn a_step_that_slow_retries_keep_full_gets_its_probe() {
 
 // B3, B10
 #[tokio::test(start_paused = true)]
-async fn a_probe_whose_key_is_nearly_always_running_gets_its_turn() {
+async fn slow_failures_of_every_key_do_not_block_a_split() {
     for (ending, keys) in [HandleInKeyOrder, KeyedLoop].into_iter().flat_map(|it| (2..6).map(move |keys| (it, keys))) {
         let harness = Harness::new(&["a"]);
         let table = Table::new().refusing(move |record| record.starts_with('a') && index(record) >= keys);
@@ -191,48 +172,10 @@ async fn a_probe_whose_key_is_nearly_always_running_gets_its_turn() {
             }
             harness.kinesis.split("a", ["b", "c"]);
         };
-        let stream = with_letters().max_attempts(2);
+        let stream = table.stream().max_attempts(2);
         join(ending.serve(&harness, stream, &table, 150), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness)), (keys, keys), "{ending:?}, {keys}");
         table.assert_no_older_value((ending, keys));
-    }
-}
-
-// B3, R14
-#[tokio::test(start_paused = true)]
-async fn the_probe_is_still_known_after_a_job_or_a_quiet_time_that_ended_at_a_filtered_record() {
-    for is_job in [true, false] {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a10"));
-        for records in [10, 0, 10] {
-            put_with_keys(&harness, records, 1);
-            let stream = if is_job { with_letters().stop_at_tip() } else { with_letters() };
-            let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(300)));
-            HandleInKeyOrder.run(records.filter_acking(|record| name(record) != "a9"), &table).await.unwrap();
-        }
-        assert_eq!((table.len(), letters(&harness)), (18, 1), "{is_job}");
-    }
-}
-
-// B3, L10
-#[tokio::test(start_paused = true)]
-async fn on_a_quiet_shard_a_bad_record_waits_for_the_next_record_and_says_so() {
-    // In the other endings, the records that have shared its batch bring the evidence.
-    for ending in [Handle, Process, ProcessChunks, Loop, HandleInKeyOrder, KeyedLoop] {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a2"));
-        let logs = CapturedLogs::new();
-        put_with_keys(&harness, 5, 5);
-        let records = harness.instance("me").subscribe(with_letters()).await;
-        let stats = records.stats_handle();
-        let watch = async {
-            harness.until(600_000).await;
-            assert_eq!((table.len(), letters(&harness)), (4, 0), "{ending:?}");
-            let health = stats.snapshot().health().to_string();
-            assert!(health.contains("another record succeeds"), "{health}, {ending:?}");
-            put_with_keys(&harness, 1, 1);
-        };
-        join(ending.run(records.close_on(sleep(seconds(640))), &table), watch).await.0.unwrap();
-        assert_eq!((table.len(), letters(&harness), table.repeats()), (5, 1, 0), "{ending:?}");
-        assert_eq!(logs.with("a record keeps its last attempt").len().min(1), 1);
     }
 }
 
@@ -246,7 +189,7 @@ async fn two_instances_do_not_pass_a_shard_with_a_bad_leftover_back_and_forth() 
         harness.kinesis.put("z", 50);
         let serve = async |owner, from| {
             sleep(seconds(from)).await;
-            let records = harness.instance(owner).subscribe(with_letters().remember_acks()).await;
+            let records = harness.instance(owner).subscribe(table.stream().remember_acks()).await;
             Handle.run(records.close_on(sleep(seconds(600 - from))), &table).await.unwrap();
         };
         let go_on = async {

@@ -1,42 +1,40 @@
 //! Good records stay, however long the sink is down.
 
 use futures::{StreamExt, future::join};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Instant, sleep};
 
-use super::{ENDINGS, HandleInKeyOrder, ORDERED, Table, index, letters, put_with_keys, with_letters};
+use super::{ENDINGS, ORDERED, Table, index, letters, put_with_keys};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError,
-    simulation::model::harness::{CapturedLogs, Harness, millis, name, seconds},
+    simulation::model::harness::{Harness, millis, name, seconds},
 };
-
-fn down_during(from: u64, until: u64) -> Table {
-    Table::new().down(move |time| (seconds(from)..seconds(until)).contains(&time))
-}
 
 // B3, B6
 #[tokio::test(start_paused = true)]
-async fn a_job_whose_sink_stays_down_fails_and_leaves_its_records_to_the_next_run() {
-    for (ending, records, down_from) in ENDINGS.into_iter().flat_map(|it| [(it, 300, 0), (it, 3, 0), (it, 300, 15)]) {
+async fn a_job_whose_sink_stays_down_fails_at_its_deadline_and_leaves_its_records_to_the_next_run() {
+    let scenes = ENDINGS.into_iter().flat_map(|it| [(it, 300, 0), (it, 3, 0), (it, 300, 15)]);
+    for (ending, records, down_from) in sampled(2, scenes) {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, records, 20);
-        let table = Table::new().down(move |time| (millis(down_from)..seconds(600)).contains(&time));
-        let failed = ending.serve(&harness, with_letters().stop_at_tip(), &table, 3_600).await;
+        let table = Table::new().down(move |time| (millis(down_from)..seconds(200)).contains(&time));
+        let failed = ending.serve(&harness, table.stream().stop_at_tip().deadline(seconds(150)), &table, 3_600).await;
         let scene = (ending, records, down_from, harness.millis());
-        assert!(matches!(failed, Err(KinesisError::Lasting { .. })), "{failed:?}, {scene:?}");
-        assert!((120_000..200_000).contains(&harness.millis()), "{scene:?}");
-        harness.until(600_000).await;
-        ending.serve(&harness, with_letters().stop_at_tip(), &table, 3_600).await.unwrap();
+        assert!(matches!(failed, Err(KinesisError::Incomplete { .. })), "{failed:?}, {scene:?}");
+        assert!((150_000..190_000).contains(&harness.millis()), "{scene:?}");
+        harness.until(200_000).await;
+        ending.serve(&harness, table.stream().stop_at_tip(), &table, 3_600).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records, 0), "{scene:?}");
     }
 }
 
 // B3, B6
 #[tokio::test(start_paused = true)]
-async fn a_job_outlasts_an_outage_that_is_shorter_than_its_patience() {
+async fn a_job_outlasts_an_outage_that_is_longer_than_its_patience() {
     for ending in ENDINGS {
-        let (harness, table) = (Harness::new(&["a"]), down_during(0, 300));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 150));
         put_with_keys(&harness, 30, 20);
-        ending.serve(&harness, with_letters().stop_at_tip().patience(seconds(360)), &table, 3_600).await.unwrap();
+        ending.serve(&harness, table.stream().stop_at_tip(), &table, 3_600).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (30, 0), "{ending:?}");
     }
 }
@@ -45,7 +43,7 @@ async fn a_job_outlasts_an_outage_that_is_shorter_than_its_patience() {
 #[tokio::test(start_paused = true)]
 async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
     for ending in ENDINGS {
-        let (harness, table) = (Harness::new(&["a"]), down_during(5, 905));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, 905));
         let produce = async {
             put_with_keys(&harness, 10, 20);
             sleep(seconds(10)).await;
@@ -54,9 +52,8 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
             harness.kinesis.split("a", ["b", "c"]);
             harness.kinesis.put("b", 10);
         };
-        join(ending.serve(&harness, with_letters(), &table, 960), produce).await.0.unwrap();
-        assert_eq!((table.len(), letters(&harness)), (321, 0), "{ending:?}");
-        assert!(table.repeats() <= 1, "{ending:?}");
+        join(ending.serve(&harness, table.stream(), &table, 960), produce).await.0.unwrap();
+        assert_eq!((table.len(), letters(&harness), table.repeats()), (321, 0, 0), "{ending:?}");
     }
 }
 
@@ -65,14 +62,14 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
 async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
     let scenes = ENDINGS.map(|ending| (ending, 9, 200)).into_iter().chain(ORDERED.map(|ending| (ending, 90, 20)));
     for (ending, records, pause) in scenes {
-        let (harness, table) = (Harness::new(&["a"]), down_during(5, 1_805));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, 1_805));
         let produce = async {
             for _ in 0..=records {
                 put_with_keys(&harness, 1, 1);
                 sleep(seconds(pause)).await;
             }
         };
-        join(ending.serve(&harness, with_letters(), &table, 1_900), produce).await.0.unwrap();
+        join(ending.serve(&harness, table.stream(), &table, 1_900), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records + 1, 0), "{ending:?}, {records}");
     }
 }
@@ -95,26 +92,10 @@ async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
                 sleep(millis(pause)).await;
             }
         };
-        join(ending.serve(&harness, with_letters(), &table, 200), produce).await.0.unwrap();
+        join(ending.serve(&harness, table.stream(), &table, 200), produce).await.0.unwrap();
         lost.extend((table.len() < 300).then(|| (ending, scene, letters(&harness), table.len())));
     }
     assert_eq!(lost, []);
-}
-
-// B3
-#[tokio::test(start_paused = true)]
-async fn an_old_record_of_a_quiet_shard_is_no_evidence_against_a_shard_whose_sink_is_down() {
-    let (harness, start) = (Harness::new(&["a", "z"]), Instant::now());
-    let table = Table::new().refusing(move |record| record < "z" && (5..900).contains(&start.elapsed().as_secs()));
-    harness.kinesis.put("z", 1);
-    let produce = async {
-        for _ in 0..60 {
-            put_with_keys(&harness, 1, 1);
-            sleep(seconds(1)).await;
-        }
-    };
-    join(HandleInKeyOrder.serve(&harness, with_letters(), &table, 960), produce).await.0.unwrap();
-    assert_eq!((table.len(), letters(&harness)), (61, 0));
 }
 
 // A14
@@ -125,7 +106,7 @@ async fn the_attempts_of_a_lookup_span_as_long_as_those_of_handle() {
         let look_up = async |record: &Delivery| {
             if index(name(record)) == 0 && start.elapsed() < seconds(fails_for) { Err("no such key") } else { Ok(()) }
         };
-        let records = harness.instance("me").subscribe(with_letters()).await.close_on(sleep(seconds(40)));
+        let records = harness.instance("me").subscribe(table.stream()).await.close_on(sleep(seconds(40)));
         let handled = records.map_retrying(8, look_up).handle(8, async |found| table.write([found]).await);
         let produce = async {
             for _ in 0..300 {
@@ -141,9 +122,9 @@ async fn the_attempts_of_a_lookup_span_as_long_as_those_of_handle() {
 // B3, A10
 #[tokio::test(start_paused = true)]
 async fn a_job_whose_lookup_and_files_both_fail_makes_no_dead_letter() {
-    let (harness, table) = (Harness::new(&["a"]), down_during(0, 560));
+    let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 560));
     harness.kinesis.put("a", 1_000);
-    let records = harness.instance("me").subscribe(with_letters().stop_at_tip().patience(seconds(900))).await;
+    let records = harness.instance("me").subscribe(table.stream().stop_at_tip()).await;
     let found = records.map_retrying(64, async |record| table.write([record]).await);
     let mut files = Box::pin(found.fold_by_shard(
         |_| 0,
@@ -163,13 +144,11 @@ async fn a_job_whose_lookup_and_files_both_fail_makes_no_dead_letter() {
 
 // B3, B9
 #[tokio::test(start_paused = true)]
-async fn a_lookup_that_keeps_failing_after_take_ends_the_program_with_an_error() {
-    let (harness, table, logs) = (Harness::new(&["a"]), down_during(0, 3_600), CapturedLogs::new());
+async fn a_lookup_after_take_outlasts_an_outage() {
+    let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 200));
     harness.kinesis.put("a", 20);
-    let records = harness.instance("me").subscribe(with_letters()).await.take(3);
+    let records = harness.instance("me").subscribe(table.stream()).await.take(3);
     let found = records.map_retrying(8, async |record| table.write([record]).await);
-    let failed = found.handle(8, async |_| Ok::<_, &str>(())).await;
-    assert!(matches!(failed, Err(KinesisError::Lasting { .. })), "{failed:?}");
-    assert_eq!((letters(&harness), harness.checkpoint("a").await.as_str()), (0, "at a0"));
-    assert_eq!(logs.with("no record can show whether the sink works").len(), 1);
+    found.handle(8, async |_| Ok::<_, &str>(())).await.unwrap();
+    assert_eq!((table.len(), letters(&harness), harness.checkpoint("a").await.as_str()), (3, 0, "after a2"));
 }

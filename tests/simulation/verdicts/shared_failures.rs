@@ -6,8 +6,7 @@ use futures::future::join;
 use tokio::time::sleep;
 
 use super::{
-    BatchLoop, ChunkLoop, Loop, Process, ProcessChunks, ProcessInOrder, Table, index, letters, put_with_keys,
-    with_letters,
+    BatchLoop, ChunkLoop, Loop, Process, ProcessChunks, ProcessInOrder, Scenes, Table, index, letters, put_with_keys,
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
@@ -20,6 +19,7 @@ use crate::{
 async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
     // The records, the milliseconds between them, and the attempts.
     let scenes = [(300, 0, 5), (300, 10, 5), (300, 0, 1), (300, 10, 2), (8, 0, 5), (3_000, 2, 5)];
+    let mut outcomes = Scenes::default();
     for (ending, scene) in [BatchLoop, ChunkLoop].into_iter().flat_map(|it| scenes.map(|scene| (it, scene))) {
         let (harness, (records, pause, attempts)) = (Harness::new(&["a"]), scene);
         let table = Table::new().refusing(move |record| index(record) % 60 == 7 && index(record) < records);
@@ -33,10 +33,11 @@ async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
                 put_with_keys(&harness, 1, 1);
             }
         };
-        join(ending.serve(&harness, with_letters().max_attempts(attempts), &table, 300), produce).await.0.unwrap();
+        join(ending.serve(&harness, table.stream().max_attempts(attempts), &table, 300), produce).await.0.unwrap();
         let bad = records.div_ceil(60);
-        assert_eq!((table.len(), letters(&harness)), (records + 20 - bad, bad), "{ending:?}, {scene:?}");
+        outcomes.expect((ending, scene), &(table.len(), letters(&harness)), &(records + 20 - bad, bad));
     }
+    outcomes.assert_all_right();
 }
 
 // A7
@@ -51,7 +52,7 @@ async fn a_last_attempt_waits_for_a_chunk_that_fails_at_a_timeout() {
             put_with_keys(&harness, 1, 1);
         }
     };
-    join(ChunkLoop.serve(&harness, with_letters(), &table, 2_400), produce).await.0.unwrap();
+    join(ChunkLoop.serve(&harness, table.stream(), &table, 2_400), produce).await.0.unwrap();
     assert_eq!((table.len(), letters(&harness)), (50, 6));
 }
 
@@ -69,7 +70,7 @@ async fn new_records_get_turns_between_slow_last_attempts() {
         }
         longest_queue
     };
-    let (result, longest_queue) = join(Loop.serve(&harness, with_letters(), &table, 410), produce).await;
+    let (result, longest_queue) = join(Loop.serve(&harness, table.stream(), &table, 410), produce).await;
     result.unwrap();
     assert_eq!(letters(&harness), 6);
     assert!(longest_queue < 60, "{longest_queue}");
@@ -81,7 +82,7 @@ async fn a_handler_that_fails_whole_batches_gives_up_only_the_bad_row() {
     for ending in [Process, ProcessInOrder, ProcessChunks] {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a6"));
         harness.kinesis.put("a", 8);
-        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let records = harness.instance("me").subscribe(table.stream().stop_at_tip()).await;
         let write = async |batch: Arc<Batch>| {
             Ok::<_, &str>(table.write(&*batch).await.map_or_else(BatchFailures::all, BatchFailures::from))
         };
@@ -97,11 +98,11 @@ async fn a_handler_that_fails_whole_batches_gives_up_only_the_bad_row() {
 
 // A9, A12, B3
 #[tokio::test(start_paused = true)]
-async fn a_probe_reaches_the_parts_behind_a_resequencer() {
+async fn bad_parts_at_the_end_of_a_job_are_given_up_behind_a_resequencer() {
     for ending in [Process, ProcessChunks] {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a2"));
         harness.kinesis.put("a", 3);
-        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let records = harness.instance("me").subscribe(table.stream().stop_at_tip()).await;
         let parts = records.resequence().split_each(|_| Ok::<_, &str>(0..2));
         let write = async |batch: Arc<Batch<i32>>| table.write(&*batch).await;
         match ending {
@@ -119,7 +120,7 @@ async fn the_other_parts_of_a_record_that_is_given_up_are_still_handled() {
     for scene @ (in_key_order, rejects) in [(false, true), (true, true), (false, false), (true, false)] {
         let (harness, handled) = (Harness::new(&["a"]), Mutex::new(Vec::new()));
         harness.kinesis.put_keys("a", "kk");
-        let records = harness.instance("me").subscribe(with_letters().stop_at_tip()).await;
+        let records = harness.instance("me").subscribe(Table::new().stream().stop_at_tip()).await;
         let write = async |part: &Delivery<usize>| -> anyhow::Result<()> {
             sleep(millis(10)).await;
             match 100 * index(part.sequence_number().as_str()) + *part.payload() {
@@ -146,7 +147,8 @@ async fn records_that_are_mostly_written_are_no_run_of_rejections() {
     for (parts, bad, stops) in [(50, 1, false), (50, 49, true), (2, 1, true)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 300);
-        let records = harness.instance("me").subscribe(with_letters().stop_after_rejections(100).stop_at_tip()).await;
+        let stream = Table::new().stream().stop_after_rejections(100).stop_at_tip();
+        let records = harness.instance("me").subscribe(stream).await;
         let write = async |part: &Delivery<usize>| {
             if *part.payload() >= parts - bad { Err(HandlerError::reject("bad")) } else { Ok(()) }
         };

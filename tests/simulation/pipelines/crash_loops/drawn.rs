@@ -18,18 +18,21 @@ fn draw_program(rng: &mut Rng) -> Program {
         acks_on_drop: rng.one_in(3),
         remembers_acks: rng.one_in(4),
         has_dead_letters: true,
+        checks_built_in_sink: rng.one_in(2),
+        ignores: rng.one_in(2),
         releases: rng.one_in(2),
         lookup: *rng.pick(&[0, 2, 20, 200]),
     }
 }
 
 fn draw_trouble(rng: &mut Rng) -> Trouble {
-    match rng.below(6) {
+    match rng.below(8) {
         0 => Trouble::SinkIsDown,
         1 => Trouble::AbortsInEveryLookup,
         2 => Trouble::AbortsInSecondLookup,
         3 => Trouble::KilledAfter(rng.below(16_000)),
         4 => Trouble::KilledAtWork(rng.below(1_500)),
+        5 | 6 => Trouble::Outage,
         _ => Trouble::ClosedAfter(rng.below(16_000)),
     }
 }
@@ -82,7 +85,8 @@ async fn play(seed: u64) {
             let (trouble, kills_at_random) = (draw_trouble(&mut rng), rng.one_in(3));
             description = format!("{description}, {trouble:?}, at random: {kills_at_random}");
             for _ in 0..rng.below(30) {
-                world.set_trouble(if kills_at_random { Trouble::KilledAtWork(rng.below(3_000)) } else { trouble });
+                let kills = kills_at_random && (trouble != Trouble::Outage || rng.one_in(2));
+                world.set_trouble(if kills { Trouble::KilledAtWork(rng.below(3_000)) } else { trouble });
                 sleep(seconds(10)).await;
             }
             world.set_trouble(Trouble::None);

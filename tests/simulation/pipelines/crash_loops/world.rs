@@ -18,9 +18,11 @@ use super::super::steps::{Bucket, Item, Items, Transactions, files, split};
 use crate::{
     Batch, BatchFailures, DeadLetter, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, StatsHandle,
     Subscription, TryChunkStreamExt,
+    adapters::Folded,
     simulation::{
         model::{
             harness::{Harness, Instance, millis, reliable, seconds},
+            quotas::Quotas,
             script::{Fault, Rule},
         },
         positions::exactly_once::sink::Sink,
@@ -71,8 +73,12 @@ impl Shape {
         Self::CustomChunks,
     ];
 
+    fn has_built_in_sink(self) -> bool {
+        matches!(self, Self::Table | Self::TableOfParts | Self::Archive)
+    }
+
     pub(super) fn is_exactly_once(self) -> bool {
-        matches!(self, Self::Table | Self::TableOfParts | Self::Archive | Self::CustomSink | Self::CustomChunks)
+        self.has_built_in_sink() || matches!(self, Self::CustomSink | Self::CustomChunks)
     }
 }
 
@@ -83,6 +89,10 @@ pub(super) struct Program {
     pub(super) acks_on_drop: bool,
     pub(super) remembers_acks: bool,
     pub(super) has_dead_letters: bool,
+    /// Whether a built-in sink has a check too. Any other sink always has one.
+    pub(super) checks_built_in_sink: bool,
+    /// Whether the program finishes some records without its sink, unless that stores positions.
+    pub(super) ignores: bool,
     /// Whether the process lives long enough after an error to release its leases.
     pub(super) releases: bool,
     /// The milliseconds that a lookup takes.
@@ -91,7 +101,16 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn of(shape: Shape) -> Self {
-        Self { shape, acks_on_drop: false, remembers_acks: false, has_dead_letters: true, releases: true, lookup: 2 }
+        Self {
+            shape,
+            acks_on_drop: false,
+            remembers_acks: false,
+            has_dead_letters: true,
+            checks_built_in_sink: false,
+            ignores: false,
+            releases: true,
+            lookup: 2,
+        }
     }
 }
 
@@ -109,6 +128,8 @@ pub(super) enum Trouble {
     #[default]
     None,
     SinkIsDown,
+    /// The sink is down, and the program lets the library retry. This alone does not end it.
+    Outage,
     AbortsInEveryLookup,
     AbortsInSecondLookup,
     /// The process is killed this many milliseconds after it has subscribed.
@@ -125,6 +146,7 @@ pub(super) struct State {
     /// The records that `Shape::Loop` nacks.
     pub(super) refused: BTreeSet<String>,
     pub(super) trouble: Trouble,
+    pub(super) quotas: Option<Arc<Quotas>>,
     pub(super) looked_up: Vec<String>,
     pub(super) written: Vec<String>,
     /// The name and the reason of each dead letter.
@@ -133,6 +155,12 @@ pub(super) struct State {
     /// The processes that have left no count of crashes, because the checkpoints were still moving.
     pub(super) uncounted_ends: usize,
     pub(super) last: Option<(Arc<Instance>, StatsHandle)>,
+}
+
+impl State {
+    fn is_sink_down(&self) -> bool {
+        matches!(self.trouble, Trouble::SinkIsDown | Trouble::Outage)
+    }
 }
 
 pub(super) struct World {
@@ -196,16 +224,26 @@ impl Process {
     fn write<'a>(&self, names: impl IntoIterator<Item = &'a String>) -> Result<(), KinesisError> {
         let (names, mut state) = (Vec::from_iter(names), lock(&self.world.state));
         let is_poison = |name: &&String| state.poison.get(*name) == Some(&Fate::FailsWrite);
-        if self.is_dead.is_cancelled() || state.trouble == Trouble::SinkIsDown || names.iter().any(is_poison) {
+        let ignores = self.world.program.ignores && !self.world.program.shape.is_exactly_once();
+        let needs_sink = !ignores || names.iter().any(|name| name.ends_with(['0', '5']));
+        if self.is_dead.is_cancelled() || needs_sink && state.is_sink_down() || names.iter().any(is_poison) {
             return Err(failure());
         }
         state.written.extend(names.into_iter().cloned());
         Ok(())
     }
 
-    /// Writes in a function whose errors the library would retry, so a failure has to abort.
+    fn retries(&self) -> bool {
+        lock(&self.world.state).trouble == Trouble::Outage
+    }
+
+    /// Writes in a function whose errors the library would retry, so a failure has to abort to end the program.
     fn write_or_abort<'a>(&self, names: impl IntoIterator<Item = &'a String>) -> Result<(), KinesisError> {
-        self.write(names).inspect_err(|_| self.kill())
+        let written = self.write(names);
+        if written.is_err() && !self.retries() {
+            self.kill();
+        }
+        written
     }
 
     fn finish(&self, items: Vec<Item>) -> Result<(), KinesisError> {
@@ -213,8 +251,11 @@ impl Process {
             Batch::from_iter(items).unavailable("the tenant is down");
             return Ok(());
         }
-        self.write(items.iter().map(Item::payload))?;
-        items.into_iter().filter(|_| !self.world.program.acks_on_drop).for_each(Item::ack);
+        match self.write(items.iter().map(Item::payload)) {
+            Ok(()) => items.into_iter().filter(|_| !self.world.program.acks_on_drop).for_each(Item::ack),
+            Err(error) if self.retries() => Batch::from_iter(items).nack_because(error),
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 
@@ -229,6 +270,11 @@ impl Process {
         }
         if program.remembers_acks && !program.shape.is_exactly_once() {
             stream = stream.remember_acks();
+        }
+        if program.checks_built_in_sink || !program.shape.has_built_in_sink() {
+            let world = Arc::clone(&self.world);
+            let check = move || if lock(&world.state).is_sink_down() { Err(failure()) } else { Ok(()) };
+            stream = stream.sink_check(move || ready(check()));
         }
         let write_letter = move |letter: DeadLetter| {
             if process.is_dead.is_cancelled() {
@@ -306,7 +352,15 @@ impl Process {
                     Ok::<_, Infallible>(1)
                 };
                 let folds = self.found(stream).await.fold_by_shard(|_| Vec::new(), add).max_wait(seconds(5));
-                folds.try_for_each(|fold| ready(self.write(&fold.value).map(|()| fold.acks.ack()))).await
+                let finish = async |fold: Folded<Vec<String>>| {
+                    match self.write(&fold.value) {
+                        Ok(()) => fold.acks.ack(),
+                        Err(error) if self.retries() => fold.acks.nack_because(error),
+                        Err(error) => return Err(error),
+                    }
+                    Ok(())
+                };
+                folds.try_for_each(finish).await
             }
         }
     }
@@ -314,9 +368,11 @@ impl Process {
     async fn run_exactly_once(&self) -> Result<(), KinesisError> {
         let (stream, World { table, bucket, program, .. }) = (self.stream(), &*self.world);
         let to_table = async |batch: Arc<Batch<String>>| {
-            if self.write_or_abort(batch.payloads()).is_err() {
+            let written = self.write_or_abort(batch.payloads());
+            if self.is_dead.is_cancelled() {
                 pending::<()>().await;
             }
+            written.map_err(|_| "the table is down")?;
             for to in batch.sink_positions() {
                 let rows = batch.iter().filter(|row| row.shard() == to.shard());
                 table.write(&to, rows.map(|row| (row.sink_position(), row.payload().clone())).collect())?;
@@ -384,6 +440,9 @@ impl World {
     pub(super) async fn run_process(self: &Arc<Self>) {
         lock(&self.state).starts += 1;
         let instance = Arc::new(self.harness.instance(&format!("process {}", self.starts())));
+        if let Some(quotas) = &lock(&self.state).quotas {
+            instance.service.share_quotas(quotas);
+        }
         let process =
             Process { world: Arc::clone(self), instance, is_dead: CancellationToken::new(), lookups: Arc::default() };
         // The test may end the process by dropping this future.
