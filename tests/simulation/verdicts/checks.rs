@@ -123,8 +123,10 @@ async fn a_check_that_hangs_or_panics_has_failed() {
 // B3, L10
 #[tokio::test(start_paused = true)]
 async fn the_error_of_the_check_is_reported_as_the_cause_of_the_outage() {
+    let logs = CapturedLogs::new();
     for ending in UNORDERED {
-        let (harness, table, logs) = (Harness::new(&["a"]), Table::new().down_during(0, 200), CapturedLogs::new());
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 200));
+        let earlier = logs.with("the check has failed").len();
         put_with_keys(&harness, 20, 20);
         let records = harness.instance("me").subscribe(table.stream()).await;
         let stats = records.stats_handle();
@@ -140,7 +142,7 @@ async fn the_error_of_the_check_is_reported_as_the_cause_of_the_outage() {
             assert_eq!((stats.snapshot().sink_failure, table.len()), (None, 20), "{ending:?}");
         };
         during(ending.run(records, &table), watch).await;
-        let warnings = logs.with("the check has failed");
+        let warnings = logs.with("the check has failed").split_off(earlier);
         // The first warning, and a summary every 30 s.
         assert!((1..=8).contains(&warnings.len()), "{ending:?}: {warnings:?}");
         assert!(warnings.iter().all(|line| line.contains(CHECK_ERROR)), "{ending:?}: {warnings:?}");
