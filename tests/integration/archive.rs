@@ -228,6 +228,20 @@ async fn partitions_are_escaped_and_an_impossible_folder_rejects_its_record() {
     assert_eq!(kinesis.records("bad", "shardId-000000000000").await.len(), 2);
 }
 
+// B3
+#[tokio::test(start_paused = true)]
+async fn a_test_subscription_with_dead_letters_needs_no_check_for_an_archive() {
+    let bucket = Arc::new(InMemory::new());
+    let archive = Archive::new(Arc::clone(&bucket) as _, "");
+    let stream = archive.resume(KinesisStream::reliable("orders").dead_letter("bad"));
+    let (records, verdicts) = testing::subscription(["1", "two", "3"]).stream(stream).await;
+    finish(spawn(records, archive, Files::new(JsonLines::plain).no_time_folders())).await;
+    let files: Vec<_> = bucket.list(Some(&"data".into())).try_collect().await.unwrap();
+    let ([file], [letter]) = (&files[..], &verdicts.dead_letters()[..]) else { panic!("{files:?}") };
+    assert_eq!(numbers(&bucket.get(&file.location).await.unwrap().bytes().await.unwrap()), [1, 3]);
+    assert_eq!(letter.record().payload(), "two");
+}
+
 #[tokio::test(start_paused = true)]
 async fn json_lines_has_one_line_for_each_item_that_it_accepts() {
     let formats = [
