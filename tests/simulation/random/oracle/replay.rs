@@ -15,6 +15,8 @@ impl Oracle {
             model.settled.retain(|index| *index < trimmed);
             (model.run, model.delivered, model.covered, model.ended) = (trimmed, trimmed, trimmed, false);
             model.commits.clear();
+            // A hand-over repeats the records behind one that waits for its retry, so the sink now takes them all.
+            model.bad.clear();
             if let Some(mut term) = model.epochs.last_entry() {
                 term.get_mut().next = trimmed;
                 term.get_mut().remembered.clear();

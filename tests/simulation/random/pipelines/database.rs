@@ -85,10 +85,12 @@ fn refuse(world: &World, rows: &[Delivery<Payload>]) -> DatabaseFailure {
     let is_named = items[0].hash(14, 3) == 0 || !has_check && world.oracle().has_bad_after(items[0].record);
     let (fault, mut oracle) = (if is_named { FaultKind::BadRow } else { FaultKind::Unknown }, world.oracle());
     oracle.note(&format!("a transaction with {items:?} fails: {fault:?}"));
-    if !is_named {
-        oracle.failed(Site::Sink, rows);
-    } else if oracle.is_alone(&items) {
-        oracle.ledger.rejected(&items);
+    match (is_named, oracle.is_alone(&items)) {
+        (_, false) => {}
+        (true, true) => oracle.ledger.rejected(&items),
+        (false, true) if has_check => oracle.failed(Site::Sink, rows),
+        // The calls have no bound while the trials fail, as they do at a limit.
+        (false, true) => oracle.blame(&items),
     }
     fault.with_reason(Failure::Bug)
 }

@@ -12,7 +12,7 @@ use super::{
     item::STREAMS,
     node::Node,
     obstruction, ordeal,
-    plan::{Obstruction, Setting, Sink},
+    plan::{Leases, Obstruction, Setting, Sink},
     world::World,
 };
 use crate::{LeaseStore, simulation::model::harness::millis, util::mutex::lock};
@@ -119,6 +119,7 @@ impl Fleet {
     /// Lets time pass while a number of things falls to 0. A chunk that cannot fill may stop that, once it is reported.
     fn until_none_is_left(&mut self, mut count: impl FnMut(&World) -> (usize, String)) {
         let (mut least, mut since) = (usize::MAX, self.world.clock.millis());
+        let (begun, mut letters) = (since, 0);
         loop {
             let ((left, what), now) = (count(&self.world), self.world.clock.millis());
             if left == 0 {
@@ -126,6 +127,11 @@ impl Fleet {
             }
             if left < least {
                 (least, since) = (left, now);
+            }
+            // Without leases, a start gives up again what lies behind the last position of a custom sink (Z1).
+            let given_up = self.world.oracle().given_up_since(begun);
+            if given_up > letters && self.world.plan.starts.leases != Leases::Kept {
+                (letters, since) = (given_up, now);
             }
             let (has_chunks, resumes) = (self.world.needs_traffic(), self.world.plan.resumes());
             let limit = STUCK_AFTER + if has_chunks && !resumes { UNSETTLED } else { 0 };

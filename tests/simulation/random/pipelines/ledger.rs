@@ -46,6 +46,8 @@ struct Account {
     shared: PossibleAttempts,
     at_first_delivery: CertainAttempts,
     certain: BTreeMap<Item, CertainAttempts>,
+    /// The bad items that were nacked in a `Batch` of several.
+    failed_in_batch: BTreeSet<Item>,
     /// When a relay got the record. Its sink may nack it at any later time.
     relayed_at: Option<u64>,
 }
@@ -95,6 +97,7 @@ impl Ledger {
                 shared: PossibleAttempts::default(),
                 at_first_delivery: CertainAttempts::new(&subscriber.checker),
                 certain: BTreeMap::new(),
+                failed_in_batch: BTreeSet::new(),
                 relayed_at: None,
             }),
         }
@@ -115,11 +118,16 @@ impl Ledger {
 
     /// Notes a failed call for an item that always fails. Returns the number of its calls that must have counted, and
     /// `max_attempts`.
-    pub(super) fn failed_for_certain(&mut self, delivery: &Delivery<Payload>) -> Option<(u32, u32)> {
+    pub(super) fn failed_for_certain(&mut self, delivery: &Delivery<Payload>, is_in_batch: bool) -> Option<(u32, u32)> {
         let item = delivery.payload().item;
         let account = self.current(item.record).filter(|account| account.is_of(delivery) && !delivery.is_probe())?;
+        let attempts = account.subscriber.max_attempts?;
+        // A last attempt that is the first to fail in a batch is repeated alone (A7).
+        if is_in_batch && account.failed_in_batch.insert(item) && delivery.attempt() == attempts {
+            return None;
+        }
         let calls = account.certain.entry(item).or_insert(account.at_first_delivery).add(&account.subscriber.checker);
-        Some((calls, account.subscriber.max_attempts?))
+        Some((calls, attempts))
     }
 
     pub(super) fn rejected(&mut self, items: &[Item]) {

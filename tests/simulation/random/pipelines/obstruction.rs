@@ -229,6 +229,11 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let hides_batches =
         matches!(plan.sink, Sink::ChunkPositions(_)) && plan.any(|step| matches!(step, Step::Batches(_)));
     let may_be_unsure = is_held && (hides_batches || plan.any(|step| step == Step::Resequence));
+    // A failure without a reason continues that of a record which was given up shortly before.
+    let has_no_reason =
+        matches!(obstruction, Obstruction::Fails { verdict: Verdict::Nack | Verdict::NackAfter | Verdict::Drop, .. });
+    let follows_letter = world.oracle().last_given_up(shard).is_some_and(|at| hits[0] < at + ALARM_WITHIN);
+    let reason = if has_no_reason && follows_letter { "error=" } else { reason };
     let explains =
         |line: &String| line.contains(reason) || may_be_unsure && line.contains("or a step holds the record");
     let names = |line: &String| line.contains(&format!("shard={shard}-")) && explains(line);

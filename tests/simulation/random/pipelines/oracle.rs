@@ -35,7 +35,8 @@ pub(super) struct Oracle {
     owed: BTreeMap<(Item, Place), u64>,
     /// What the sink has got, in order, each with that time if it was owed.
     arrived: Vec<(Item, Option<u64>)>,
-    given_up: BTreeSet<RecordId>,
+    /// When each record was last given up.
+    given_up: BTreeMap<RecordId, u64>,
     /// When a record of each shard was last given up.
     given_up_at: BTreeMap<u64, u64>,
     /// When an item of each record was last written.
@@ -176,10 +177,11 @@ impl Oracle {
             return;
         }
         self.blame_together(site, &items);
+        let is_in_batch = items.len() > 1 && !self.plan.halves();
         for delivery in deliveries {
             let item = delivery.payload().item;
             if self.has_bad(site, &[item])
-                && let Some((calls, attempts)) = self.ledger.failed_for_certain(delivery)
+                && let Some((calls, attempts)) = self.ledger.failed_for_certain(delivery, is_in_batch)
                 && calls > attempts
             {
                 self.violate(format!("too often: {item:?} has {calls} counted calls, and {attempts} attempts"));
@@ -248,7 +250,7 @@ impl Oracle {
     pub(super) fn given_up(&mut self, record: RecordId) {
         self.note(&format!("{record:?} is given up"));
         self.owed.retain(|(item, _), _| item.record != record);
-        self.given_up.insert(record);
+        self.given_up.insert(record, self.clock.millis());
         self.given_up_at.insert(record.shard, self.clock.millis());
     }
 
@@ -259,6 +261,11 @@ impl Oracle {
 
     pub(super) fn last_arrived(&self) -> Option<Item> {
         self.arrived.last().map(|(item, _)| *item)
+    }
+
+    /// How many different records were given up since this time.
+    pub(super) fn given_up_since(&self, time: u64) -> usize {
+        self.given_up.values().filter(|at| **at >= time).count()
     }
 
     pub(super) fn last_given_up(&self, shard: u64) -> Option<u64> {
@@ -296,7 +303,7 @@ impl Oracle {
     /// Notes that the sink has only its first rows again.
     pub(super) fn restored(&mut self, rows: usize) {
         for (item, put) in self.arrived.split_off(rows) {
-            let put = put.filter(|_| !self.given_up.contains(&item.record));
+            let put = put.filter(|_| !self.given_up.contains_key(&item.record));
             self.owed.extend(put.map(|put| ((item, Place::Sink), put)));
         }
         self.rows = self.arrived.iter().map(|(item, _)| *item).collect();

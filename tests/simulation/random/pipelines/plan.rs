@@ -598,12 +598,15 @@ impl Plan {
         !self.has_own_sink() || self.any(can_fail) || is_obstructed
     }
 
-    /// Whether a last attempt gets a write of its own, which takes an earlier failure. In a plain chunk, that holds
-    /// only without a resequencer, a keyed step or `chunks`, and against the records of its own stream (A7).
+    /// Whether a last attempt gets a write of its own. In a plain chunk, that holds only without a resequencer, a keyed
+    /// step or `chunks`, and against the records of its own stream (A7).
     pub(super) fn isolates_last_attempts(&self) -> bool {
         let gathers = |step| matches!(step, Step::Resequence | Step::BufferBy { .. } | Step::Chunks(_));
-        let travels_alone = self.source.streams == 1 && !self.any(gathers);
-        self.source.max_attempts != Some(1) && (travels_alone || !matches!(self.sink, Sink::EachChunk { .. }))
+        match self.sink {
+            Sink::EachChunk { .. } => self.source.streams == 1 && !self.any(gathers),
+            // `BatchFailures::all` halves only a batch that has a retry.
+            _ => !self.halves() || self.source.max_attempts != Some(1),
+        }
     }
 
     /// Whether the library halves the calls of the sink that fail (A8).
