@@ -332,6 +332,7 @@ impl Oracle {
         }
         let open = current.open.entry(*index).or_insert_with(|| OpenRecord::new(checker));
         (open.attempt, open.is_given_back) = (attempt, false);
+        open.deliveries += 1;
     }
 
     /// Notes that a record is about to be settled.

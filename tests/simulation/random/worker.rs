@@ -143,8 +143,12 @@ impl Worker {
                     lock(&self.oracle).postponed(&record, epoch);
                     return delivery.nack_after(millis(self.rng.below(3_000)));
                 }
-                lock(&self.oracle).failed(&record, epoch);
-                if n == 0 { delivery.nack() } else { drop(delivery) }
+                if n == 0 {
+                    lock(&self.oracle).failed(&record, epoch);
+                    return delivery.nack();
+                }
+                lock(&self.oracle).dropped(&record, epoch);
+                drop(delivery);
             }
             2 => commit(&self.oracle, Batch::from_iter([delivery])).await,
             3 => {
@@ -169,7 +173,7 @@ impl Drop for Held {
     fn drop(&mut self) {
         let mut oracle = lock(&self.oracle);
         let deliveries = self.deliveries.iter().filter(|delivery| !delivery.is_probe());
-        deliveries.for_each(|delivery| oracle.failed(&record(delivery), delivery.epoch()));
+        deliveries.for_each(|delivery| oracle.dropped(&record(delivery), delivery.epoch()));
     }
 }
 

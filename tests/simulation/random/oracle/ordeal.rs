@@ -15,6 +15,7 @@ use super::{
 pub(super) struct OpenRecord {
     /// That of its latest delivery.
     pub(super) attempt: u32,
+    pub(super) deliveries: u32,
     pub(super) is_given_back: bool,
     checker: Arc<Checker>,
     possible: PossibleAttempts,
@@ -24,7 +25,7 @@ pub(super) struct OpenRecord {
 impl OpenRecord {
     pub(super) fn new(checker: &Arc<Checker>) -> Self {
         let (possible, certain) = (PossibleAttempts::default(), CertainAttempts::new(checker));
-        Self { attempt: 0, is_given_back: false, checker: Arc::clone(checker), possible, certain }
+        Self { attempt: 0, deliveries: 0, is_given_back: false, checker: Arc::clone(checker), possible, certain }
     }
 
     /// Whether it is given back, and may have used all its attempts.
@@ -77,7 +78,7 @@ impl Oracle {
         }
     }
 
-    /// Notes that a record is about to be nacked or dropped, and checks that it still had an attempt.
+    /// Notes that a record is about to be nacked, and checks that it still had an attempt.
     pub(crate) fn failed(&mut self, record @ (shard, index): &RecordRef, epoch: u64) {
         let Some(open) = self.open_record(record, epoch) else { return };
         open.is_given_back = true;
@@ -85,6 +86,16 @@ impl Oracle {
         let calls = open.certain.add(&open.checker);
         if self.max_attempts.is_some_and(|max| calls > max) {
             self.violation(format!("{shard}{index}, epoch {epoch}: it has {calls} counted calls"));
+        }
+    }
+
+    /// The same for a drop. That of a first delivery may be a cancellation, so it is never the last attempt (A7).
+    pub(crate) fn dropped(&mut self, record: &RecordRef, epoch: u64) {
+        let is_first = self.open_record(record, epoch).is_some_and(|open| open.deliveries == 1);
+        if is_first && self.max_attempts == Some(1) {
+            self.postponed(record, epoch)
+        } else {
+            self.failed(record, epoch)
         }
     }
 

@@ -1,10 +1,13 @@
 //! The [table](super::table) as a `SinkDatabase`. It has no locks: a commit takes effect only if its row is as it was
 //! read.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use super::{
-    item::{Flow, Item, Payload, Unacked, items, shards},
+    item::{Flow, Item, Payload, RecordId, Unacked, items, shards},
     oracle::Place,
     plan::{Site, Weather},
     world::{Failure, World},
@@ -77,19 +80,22 @@ fn admit(world: &World, rows: &[Item]) -> Result<(), DatabaseFailure> {
     }
 }
 
-/// The failure of a transaction that has a bad row. Without a check, the sink takes an unknown fault for its own if
-/// the later records fail too, so all but the last bad record of a shard get a code that names the row (Z6).
+/// The failure of a transaction that has a bad row. Without a check, the sink takes an unknown fault for its own until
+/// another transaction succeeds. None may follow, so once the faults are over, the code then names the row (Z6).
 fn refuse(world: &World, rows: &[Delivery<Payload>]) -> DatabaseFailure {
     let items = items(rows);
     let has_check = !world.plan.source.avoids_check || world.plan.needs_check();
-    let is_named = items[0].hash(14, 3) == 0 || !has_check && world.oracle().has_bad_after(items[0].record);
+    let is_named = items[0].hash(14, 3) == 0 || !has_check && world.faults_are_over.load(Ordering::Relaxed);
+    let record = items[0].record;
+    let is_earlier = |(owed, _): &(Item, Place)| (RecordId { index: 0, ..record }..record).contains(&owed.record);
+    let may_be_trial = world.missing(u64::MAX).iter().any(is_earlier);
     let (fault, mut oracle) = (if is_named { FaultKind::BadRow } else { FaultKind::Unknown }, world.oracle());
     oracle.note(&format!("a transaction with {items:?} fails: {fault:?}"));
     match (is_named, oracle.is_alone(&items)) {
         (_, false) => {}
         (true, true) => oracle.ledger.rejected(&items),
-        (false, true) if has_check => oracle.failed(Site::Sink, rows),
-        // The calls have no bound while the trials fail, as they do at a limit.
+        (false, true) if has_check && !may_be_trial => oracle.failed(Site::Sink, rows),
+        // A trial uses no attempt. Without a check, neither does a last attempt whose trials fail.
         (false, true) => oracle.blame(&items),
     }
     fault.with_reason(Failure::Bug)

@@ -46,8 +46,8 @@ struct Account {
     shared: PossibleAttempts,
     at_first_delivery: CertainAttempts,
     certain: BTreeMap<Item, CertainAttempts>,
-    /// The bad items that were nacked in a `Batch` of several.
-    failed_in_batch: BTreeSet<Item>,
+    /// The bad items that have had a failure which is doubtful.
+    doubted: BTreeSet<Item>,
     /// When a relay got the record. Its sink may nack it at any later time.
     relayed_at: Option<u64>,
 }
@@ -97,7 +97,7 @@ impl Ledger {
                 shared: PossibleAttempts::default(),
                 at_first_delivery: CertainAttempts::new(&subscriber.checker),
                 certain: BTreeMap::new(),
-                failed_in_batch: BTreeSet::new(),
+                doubted: BTreeSet::new(),
                 relayed_at: None,
             }),
         }
@@ -118,12 +118,12 @@ impl Ledger {
 
     /// Notes a failed call for an item that always fails. Returns the number of its calls that must have counted, and
     /// `max_attempts`.
-    pub(super) fn failed_for_certain(&mut self, delivery: &Delivery<Payload>, is_in_batch: bool) -> Option<(u32, u32)> {
+    pub(super) fn failed_for_certain(&mut self, delivery: &Delivery<Payload>, is_doubtful: bool) -> Option<(u32, u32)> {
         let item = delivery.payload().item;
         let account = self.current(item.record).filter(|account| account.is_of(delivery) && !delivery.is_probe())?;
         let attempts = account.subscriber.max_attempts?;
-        // A last attempt that is the first to fail in a batch is repeated alone (A7).
-        if is_in_batch && account.failed_in_batch.insert(item) && delivery.attempt() == attempts {
+        // A last attempt is repeated if it is the first to fail in a batch, or a first drop (A7).
+        if is_doubtful && account.doubted.insert(item) && delivery.attempt() == attempts {
             return None;
         }
         let calls = account.certain.entry(item).or_insert(account.at_first_delivery).add(&account.subscriber.checker);

@@ -172,16 +172,25 @@ impl Oracle {
     /// record gets no more calls than it has attempts.
     pub(super) fn failed<'a>(&mut self, site: Site, deliveries: impl IntoIterator<Item = &'a Delivery<Payload>>) {
         let deliveries: Vec<_> = deliveries.into_iter().collect();
+        self.judge_failure(site, &deliveries, deliveries.len() > 1 && !self.plan.halves());
+    }
+
+    /// The same for a delivery that the function drops.
+    pub(super) fn dropped(&mut self, site: Site, delivery: &Delivery<Payload>) {
+        self.judge_failure(site, &[delivery], delivery.attempt() == 1);
+    }
+
+    /// `is_doubtful`: the failure may be that of another record, or a cancellation.
+    fn judge_failure(&mut self, site: Site, deliveries: &[&Delivery<Payload>], is_doubtful: bool) {
         let items = items(deliveries.iter().copied());
         if site == Site::Sink && self.plan.halves() && !self.is_alone(&items) {
             return;
         }
         self.blame_together(site, &items);
-        let is_in_batch = items.len() > 1 && !self.plan.halves();
         for delivery in deliveries {
             let item = delivery.payload().item;
             if self.has_bad(site, &[item])
-                && let Some((calls, attempts)) = self.ledger.failed_for_certain(delivery, is_in_batch)
+                && let Some((calls, attempts)) = self.ledger.failed_for_certain(delivery, is_doubtful)
                 && calls > attempts
             {
                 self.violate(format!("too often: {item:?} has {calls} counted calls, and {attempts} attempts"));
@@ -216,11 +225,6 @@ impl Oracle {
     pub(super) fn has_bad(&self, site: Site, items: &[Item]) -> bool {
         let is_bad_part = |item: Item| item == Item::whole(item.record) || item.hash(15, 2) == 0;
         items.iter().any(|item| self.bad.get(&item.record) == Some(&site) && is_bad_part(*item))
-    }
-
-    /// Whether a later record of the same shard is bad.
-    pub(super) fn has_bad_after(&self, record: RecordId) -> bool {
-        self.bad.range(record..RecordId { index: u64::MAX, ..record }).any(|(bad, _)| *bad != record)
     }
 
     /// How many records make a function panic each time.

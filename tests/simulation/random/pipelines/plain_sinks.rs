@@ -88,11 +88,13 @@ pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(),
                 (Ok(()), 1) => delivery.into_parts().1.ack(),
                 (Ok(()), _) => delivery.ack(),
                 (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
-                (Err(failure), way) => {
+                (Err(_), 0) if !world.plan.has(Setting::AckOnDrop) => {
+                    world.oracle().dropped(Site::Sink, &delivery);
+                    drop(delivery);
+                }
+                (Err(failure), _) => {
                     world.oracle().failed(Site::Sink, [&delivery]);
-                    if way > 0 || world.plan.has(Setting::AckOnDrop) {
-                        delivery.nack_because(failure);
-                    }
+                    delivery.nack_because(failure);
                 }
             }
             Ok(())

@@ -154,7 +154,8 @@ fn fail(
 pub(super) fn give_back(world: &World, site: Site, delivery: Delivery<Payload>, verdict: Verdict) {
     world.oracle().note(&format!("a step settles {:?}: {verdict:?}", delivery.payload().item));
     match verdict {
-        Verdict::Nack | Verdict::Drop => world.oracle().failed(site, [&delivery]),
+        Verdict::Nack => world.oracle().failed(site, [&delivery]),
+        Verdict::Drop => world.oracle().dropped(site, &delivery),
         Verdict::Reject => world.oracle().ledger.rejected(&items([&delivery])),
         Verdict::NackAfter | Verdict::Unavailable => {}
     }
