@@ -333,7 +333,8 @@ pub enum KinesisError {
         if *rejected { "rejected in" } else { "given up after" },
         escape(&redact_values(reason)),
         if source.is_some() { "it cannot be a dead letter either" }
-        else { "set `dead_letter` to keep such records and continue" }
+        else if *rejected { "set `dead_letter` to keep such records and continue" }
+        else { "set `dead_letter` to keep such records and continue, and `sink_check` to wait out an outage" }
     )]
     #[non_exhaustive]
     AttemptsSpent {

@@ -246,7 +246,7 @@ impl Acker {
             if is_panic { (Nack::Retry(None), NackReason::Panicked) } else { (Nack::Dropped, NackReason::Dropped) };
         let consequence = match self.delivered.nack(nack, reason, RetryLocation::Subscription) {
             Disposition::Redeliver(_) | Disposition::LeaveToNextOwner { .. } => "will be redelivered",
-            Disposition::DeadLetter => "becomes a dead letter, since this was its last attempt",
+            Disposition::DeadLetter => "becomes a dead letter unless the sink is down",
             Disposition::YieldInError => "is reported as an error, since this was its last attempt",
             Disposition::Skip | Disposition::Stale => return,
         };

@@ -329,7 +329,9 @@ impl DeliveredRecord {
                 (Nack::Retry(Some(delay)), Disposition::Redeliver(delay))
             }
             Judgement::Undecided => {
-                self.undecided = Some(Box::new((nack, reason.clone())));
+                // A drop before a close is a failure, even if the check answers during that close.
+                let failure = if nack == Nack::Dropped { Nack::Retry(None) } else { nack };
+                self.undecided = Some(Box::new((failure, reason.clone())));
                 (Nack::Retry(Some(CHECK_ANSWER_POLL_INTERVAL)), Disposition::Redeliver(CHECK_ANSWER_POLL_INTERVAL))
             }
         };

@@ -13,6 +13,7 @@ use tokio::select;
 
 use crate::{
     config::{
+        position_sink::PositionSink,
         redelivery::{NackReason, missing_sink_check},
         timing::MAX_OUTAGE_BACKOFF,
     },
@@ -61,10 +62,18 @@ impl DeliveredRecord {
         if self.handle.assignment() == Assignment::Revoked {
             return Judgement::Exempt(backoff);
         }
+        // A custom sink may store a position after a record that it expects to become a dead letter.
+        let is_first_drop =
+            nack == Nack::Dropped && !self.is_redelivery && self.handle.settings().position_sink != PositionSink::User;
+        let was_in_batch = self.has_failed_in_batch();
         let verdict = self.report_to_breaker(function, symptom, reason);
         self.handle.state.context.warn_if_sink_fails();
         match verdict {
             AttemptVerdict::Exempt(until_probe) => Judgement::Exempt(backoff.max(until_probe)),
+            // A first drop may be a cancellation, and nothing has kept the record apart from the others of its batch.
+            _ if !decided.is_retry() && (is_first_drop || !was_in_batch && self.has_failed_in_batch()) => {
+                Judgement::Exempt(backoff)
+            }
             // No answer could save the record any more.
             _ if matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()) => Judgement::Stands,
             AttemptVerdict::CountsIfCheckPasses(answer) => {
@@ -72,31 +81,36 @@ impl DeliveredRecord {
                 self.unchecked = Some(UncheckedAttempts { count: 1 + earlier.map_or(0, |it| it.count), answer });
                 if decided.is_retry() { Judgement::Stands } else { Judgement::Undecided }
             }
-            AttemptVerdict::Counts if decided.is_retry() || !self.handle.settings().retries.lacks_sink_check() => {
-                Judgement::Stands
+            AttemptVerdict::Counts if decided.is_retry() => Judgement::Stands,
+            AttemptVerdict::Counts => {
+                let is_step_panic = nack == Nack::Panicked && matches!(function, UserFunction::Step(_));
+                self.judge_without_check(is_step_panic, reason, location, backoff)
             }
-            AttemptVerdict::Counts => self.judge_without_check(function, nack, reason, location, backoff),
         }
     }
 
-    /// Judges a last attempt in a subscription that needs no check, because it writes to a built-in sink.
+    fn has_failed_in_batch(&self) -> bool {
+        self.history.is_some_and(|history| history.has_failed_in_batch)
+    }
+
+    /// Judges a last attempt in a subscription that needs no check: it has a built-in sink, or no dead letters.
     fn judge_without_check(
         &self,
-        function: UserFunction,
-        nack: Nack,
+        is_step_panic: bool,
         reason: &NackReason,
         location: RetryLocation,
         backoff: Duration,
     ) -> Judgement {
+        let settings = self.handle.settings();
         match location {
+            _ if !matches!(settings.position_sink, PositionSink::BuiltIn(_)) => Judgement::Stands,
             // A database sink decides by its trials (Z6).
             RetryLocation::HoldingAdapterInOrder if self.stage == ResequenceStage::SINK => Judgement::Undecided,
+            _ if !settings.retries.has_dead_letters() => Judgement::Stands,
             // A synchronous function, such as a decoder or an encoder, calls no service.
-            RetryLocation::Subscription if nack == Nack::Panicked && matches!(function, UserFunction::Step(_)) => {
-                Judgement::Stands
-            }
+            RetryLocation::Subscription if is_step_panic => Judgement::Stands,
             _ => {
-                // A first drop may be a `?` that ends the program, which the crash search has to count (A18).
+                // A first failure may be a panic that ends the program, which the crash search has to count (A18).
                 if self.is_redelivery {
                     let cause = format!("a step before the sink keeps failing a record with {:?}", reason.redacted());
                     self.handle.fail(missing_sink_check(cause));
@@ -198,14 +212,17 @@ impl WaitingAttempt {
             settlement.mark_nacked();
         }
         delivered.set_stage(ResequenceStage::DELIVERED);
-        delivered.handle.state.context.pipeline.awaiting_check.fetch_add(1, Relaxed);
+        // The record of a part may have other parts in the pipeline.
+        let records = usize::from(delivered.part_id().is_none());
+        delivered.handle.state.context.pipeline.awaiting_check.fetch_add(records, Relaxed);
         Self { _open_read: OpenReadGuard::for_shard(&delivered.handle), delivered, stage }
     }
 }
 
 impl Drop for WaitingAttempt {
     fn drop(&mut self) {
-        self.delivered.handle.state.context.pipeline.awaiting_check.fetch_sub(1, Relaxed);
+        let records = usize::from(self.delivered.part_id().is_none());
+        self.delivered.handle.state.context.pipeline.awaiting_check.fetch_sub(records, Relaxed);
         let Some((nack, decided, reason)) = self.delivered.take_undecided() else { return };
         if !decided.is_retry() {
             self.delivered.set_stage(self.stage);

@@ -643,8 +643,11 @@ impl<T> Delivery<T> {
     /// Returns `true` if this is a redelivery, and the record is given up if it fails.
     #[inline]
     pub(crate) fn is_last_retry(&self) -> bool {
-        self.is_redelivery()
-            && self.handle().settings().retries.max_attempts.is_some_and(|limit| limit <= self.attempt())
+        self.is_redelivery() && self.is_last_attempt()
+    }
+
+    pub(crate) fn is_last_attempt(&self) -> bool {
+        self.handle().settings().retries.max_attempts.is_some_and(|limit| limit <= self.attempt())
     }
 
     pub(crate) fn rank(&self) -> PartRank {

@@ -588,11 +588,13 @@ impl KinesisStream {
     /// ```
     ///
     /// The error may be of any type that [`handle`](crate::DeliveryStreamExt::handle) accepts. If your program calls
-    /// several services, check them all. If your handler reports every outage with
+    /// several services, check them all. Give the check a connection of its own, because a wait for a pool that slow
+    /// calls have filled looks like an outage. If your handler reports every outage with
     /// [`unavailable`](crate::HandlerError::unavailable), pass a check that always succeeds.
     ///
-    /// Ten different records that fail in a row pause delivery too, until the check passes or a record succeeds. If
-    /// attempts are unlimited, all nacks for one key of [`group_by`](crate::Batches::group_by) count as one record.
+    /// Ten different records that fail in a row pause delivery too, until the check passes or a record succeeds. While
+    /// new records keep failing, retries then wait, for at most [`patience`](Self::patience). If attempts are
+    /// unlimited, all nacks for one key of [`group_by`](crate::Batches::group_by) count as one record.
     ///
     /// **With dead letters and limited attempts, `subscribe` fails with [`KinesisError::Invalid`] unless a check is
     /// set.** To set aside only the records that you reject, set `max_attempts(u32::MAX)` instead. A built-in sink

@@ -171,7 +171,9 @@ impl SuspectTurns {
     fn check(&mut self) -> bool {
         let (shards, now) = (self.shards.all(), Instant::now());
         if self.context.breaker.lock().is_down(Instant::now()) {
-            shards.iter().for_each(|shard| shard.clear_crash_search());
+            for shard in &shards {
+                shard.clear_crash_search();
+            }
         }
         let successes = shards.iter().map(|shard| shard.successes()).sum();
         if self.successes.replace(successes).is_some_and(|before| before < successes) {

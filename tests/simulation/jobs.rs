@@ -15,7 +15,7 @@ use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, Subscription,
     TryChunkStreamExt,
     simulation::{
-        model::harness::{Harness, millis, reliable, seconds},
+        model::harness::{Harness, millis, reliable, seconds, works},
         pipelines::steps::{Bucket, Item, Items, Transactions, files, items},
     },
     sinks::{archive::Archive, database::recovery::FaultKind},
@@ -75,7 +75,7 @@ struct Job {
 }
 
 fn job() -> KinesisStream {
-    reliable().dead_letter("dead").stop_at_tip()
+    reliable().dead_letter("dead").sink_check(works).stop_at_tip()
 }
 
 fn letters(harness: &Harness) -> usize {

@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use crate::{
     ConnectedKinesisBroker, KinesisBroker, KinesisPosition, KinesisStream, MemoryLeaseStore, Subscription,
     client::{aws::canned::Canned, wire::aggregate::encode_with_keys},
-    simulation::model::harness::{CapturedLogs, Harness, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, seconds, works},
     util::mutex::lock,
 };
 
@@ -113,7 +113,7 @@ async fn a_dead_letter_stream_that_takes_smaller_records_is_refused() {
             summary["MaxRecordSizeInKiB"] =
                 if summary["StreamName"] == "dead" { dead_letter_kib } else { 2_048 }.into();
         });
-        let stream = KinesisStream::reliable("s").max_attempts(1).dead_letter("dead");
+        let stream = KinesisStream::reliable("s").max_attempts(1).dead_letter("dead").sink_check(works);
         let started = connected(&kinesis).await.subscribe(stream).await;
         assert_eq!(started.is_err(), is_refused, "{dead_letter_kib} KiB");
     }
@@ -129,7 +129,7 @@ async fn a_created_dead_letter_stream_is_encrypted_and_keeps_records_as_long_as_
         summary["KeyId"] = "alias/aws/kinesis".into();
         summary["RetentionPeriodHours"] = 168.into();
     });
-    let stream = KinesisStream::reliable("s").dead_letter("dead").dead_letter_if_missing(1);
+    let stream = KinesisStream::reliable("s").dead_letter("dead").sink_check(works).dead_letter_if_missing(1);
     connected(&kinesis).await.subscribe(stream).await.unwrap().close().await;
     let described = kinesis.client().describe_stream_summary().stream_name("dead").send().await.unwrap();
     let summary = described.stream_description_summary.unwrap();
@@ -179,7 +179,8 @@ async fn a_fleet_that_starts_at_once_fails_no_subscribe() {
         let config = config.retry_config(RetryConfig::standard()).build();
         let instance = async |_| {
             let broker = KinesisBroker::from_config(config.clone()).connect().await.unwrap();
-            let stream = |n| KinesisStream::reliable(format!("s{n}")).max_attempts(1).dead_letter("dead");
+            let stream =
+                |n| KinesisStream::reliable(format!("s{n}")).max_attempts(1).dead_letter("dead").sink_check(works);
             join_all((0..streams).map(async |n| broker.subscribe(stream(n)).await.is_ok())).await
         };
         let begun = Instant::now();

@@ -3,7 +3,7 @@
 use tokio::time::sleep;
 
 use crate::{
-    Delivery, Subscription,
+    Subscription,
     simulation::model::harness::{next, seconds, take},
 };
 
@@ -18,12 +18,13 @@ mod redelivery;
 mod rejects;
 mod remembered_acks;
 
-/// Nacks the next `count` records, acknowledges the one behind them, and waits a second until their redeliveries are
-/// due. That success shows that the sink works, so their next failure counts even if it is their last attempt (B3).
-///
-/// The nack uses an attempt, except under `max_attempts(1)`.
-async fn make_suspects(subscription: &mut Subscription, count: usize) {
-    take(subscription, count).await.into_iter().for_each(Delivery::nack);
+/// Gives the next `count` records back, acknowledges the one behind them, and waits a second until their redeliveries
+/// are due. That uses an attempt, unless the records have only one.
+async fn give_back_first(subscription: &mut Subscription, count: usize) {
+    let has_one_attempt = subscription.context().settings.retries.max_attempts == Some(1);
+    for record in take(subscription, count).await {
+        if has_one_attempt { record.nack_after(seconds(1)) } else { record.nack() }
+    }
     next(subscription).await.ack();
     sleep(seconds(1)).await;
 }

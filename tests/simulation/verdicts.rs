@@ -2,6 +2,8 @@
 //!
 //! Each scene runs under every [`Ending`] to which it applies.
 
+#![expect(clippy::future_not_send, reason = "no test spawns these pipelines")]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,

@@ -56,6 +56,13 @@ impl<T> QueuedRetry<T> {
             .is_some_and(|held| held.handle().assignment().allows_delivery() && !should_skip_call(held))
     }
 
+    /// Returns whether this is a last attempt that waits for the sink's check. That needs no call, so a pause does not
+    /// end the wait.
+    fn awaits_check(&self) -> bool {
+        let held = self.held.delivery.as_ref();
+        held.is_some_and(|held| held.awaits_check() && held.handle().assignment().allows_delivery())
+    }
+
     /// Ends a failed delivery's wait in the retry queue. Returns the delivery for its next attempt if `can_retry` is
     /// set and the record has exceeded neither `max_attempts` nor `max_age`. Otherwise nacks the delivery, which keeps
     /// the attempts that it has used.
@@ -141,7 +148,8 @@ impl<T> RetryQueue<T> {
     /// admit is postponed until the next probe.
     pub(super) fn pop_due(&mut self, has_slot: bool, now: Instant) -> Option<DueRetry<T>> {
         if self.recheck_at.is_some_and(|at| at <= now) {
-            self.cancelled.extend(self.waiting.extract_if(.., |_, retry| !retry.can_retry()).map(|(_, retry)| retry));
+            let unwanted = self.waiting.extract_if(.., |_, retry| !retry.awaits_check() && !retry.can_retry());
+            self.cancelled.extend(unwanted.map(|(_, retry)| retry));
             self.recheck_at = (!self.waiting.is_empty()).then(|| now + ASSIGNMENT_RECHECK_INTERVAL);
         }
         if let Some(retry) = self.cancelled.pop() {
@@ -152,7 +160,7 @@ impl<T> RetryQueue<T> {
             let ((_, seq), retry) = first.remove_entry();
             let can_retry = retry.can_retry();
             let admission = match retry.held.delivery.as_ref().filter(|_| can_retry) {
-                Some(delivery) if delivery.awaits_check() => Err(now + CHECK_ANSWER_POLL_INTERVAL),
+                _ if retry.awaits_check() => Err(now + CHECK_ANSWER_POLL_INTERVAL),
                 Some(delivery) if self.is_failing && !delivery.is_undecided() => delivery.handle().try_admit_retry(now),
                 _ => Ok(()),
             };

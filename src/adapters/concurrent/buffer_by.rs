@@ -83,7 +83,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
         S: Stream,
     {
         let executor = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
-        Self { source, f, executor }
+        Self { source, executor, f }
     }
 
     /// Sets how many deliveries may wait for their key. The default is 1,000, which is one page at the default

@@ -238,13 +238,13 @@ pub(super) struct SubBatchInfo {
     pub(super) can_halve: bool,
     pub(super) halves_if_unavailable: bool,
     /// Whether some record is given up if the call fails.
-    pub(super) has_last_retry: bool,
+    pub(super) has_last_attempt: bool,
 }
 
 /// Decides whether to settle, halve or repeat a call, given the handler's result (A8). A failed call that cannot be
 /// halved is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
-    SubBatchInfo { len, can_halve, halves_if_unavailable, has_last_retry }: SubBatchInfo,
+    SubBatchInfo { len, can_halve, halves_if_unavailable, has_last_attempt }: SubBatchInfo,
     result: HandlerResult,
 ) -> BatchAction {
     let (class, reason) = match result {
@@ -252,7 +252,7 @@ pub(super) fn decide_batch_action(
         Ok(HandlerResponse::Settle(
             BatchFailures { all: Some(BatchItemOutcome::Failed(nack @ Nack::Retry(None), reason)), .. },
             _,
-        )) if has_last_retry => (FailureClass::Nack(nack), reason),
+        )) if has_last_attempt => (FailureClass::Nack(nack), reason),
         Ok(HandlerResponse::Settle(failures, _)) => return BatchAction::Settle(failures.into_outcomes(len)),
         Ok(HandlerResponse::RetryNow) => return BatchAction::RetryNow,
         Ok(HandlerResponse::Failed(class, reason)) | Err((class, reason)) => (class, reason),

@@ -100,7 +100,7 @@ impl<T> CurrentCall<T> {
                 && !(sink_stores_position(&self.in_flight) && is_one_record(&self.in_flight)),
             halves_if_unavailable: result.is_err()
                 && (options.halves_if_unavailable || deliveries.iter().any(Delivery::is_redelivery)),
-            has_last_retry: deliveries.iter().any(Delivery::is_last_retry),
+            has_last_attempt: deliveries.iter().any(Delivery::is_last_attempt),
         };
         let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
         self.has_failed_alone = matches!(
@@ -188,7 +188,7 @@ impl<T> CurrentCall<T> {
 /// the call get no report, because their records may go to a different sink.
 pub(super) fn report_success<T>(step: StepId, written: &[Delivery<T>]) {
     let runs = written.chunk_by(|one, next| one.handle().shares_subscription(next.handle()));
-    runs.filter_map(<[_]>::last).for_each(|delivery| delivery.on_call_success(step));
+    runs.filter_map(<[_]>::last).for_each(|delivery| delivery.handle().on_call_success(step, None));
 }
 
 fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {

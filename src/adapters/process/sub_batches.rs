@@ -15,7 +15,7 @@
 //! **A chunk has records from several shards,** so the state of its first record's shard does not apply to the other
 //! records. The caller [removes](SubBatches::filter_queued) the records that must not be passed to the handler.
 
-use std::{panic::resume_unwind, sync::Arc, time::Duration};
+use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
@@ -88,6 +88,8 @@ pub(super) struct SubBatches<T> {
     /// Identifies the step as an ordered sink. Set if the batch has to keep its order.
     ordered_sink: Option<SinkId>,
     is_halved: bool,
+    /// Whether a part of a failed call has been written. That accounts for one bad record.
+    has_written_half: bool,
     /// Schedules the trials of a built-in sink. `None` for a user's handler, which cannot roll a call back.
     trials: Option<TrialScheduler>,
     /// Since when the next sub-batch has been waiting for earlier records that are held elsewhere.
@@ -126,6 +128,7 @@ impl<T> SubBatches<T> {
             overload: BatchOverload::new(),
             ordered_sink,
             is_halved: false,
+            has_written_half: false,
             trials: supports_trials.then(TrialScheduler::default),
             awaiting_earlier_since: None,
             _work_hold: work,
@@ -270,18 +273,17 @@ impl<T> SubBatches<T> {
         None
     }
 
-    /// Takes back the last attempt of a record if no check judges it, and the sink has failed its trials too (Z6).
-    /// Returns the backoff in that case.
-    fn spare_after_trials(&self, failed: &mut Batch<T>) -> Option<Duration> {
-        let first = failed
-            .deliveries
-            .first()
-            .filter(|first| is_left_to_trials(first) && first.handle().is_failing(self.step))?;
-        self.trials.as_ref().filter(|trials| trials.have_all_failed())?;
+    /// Takes back the last attempt of a record if no check judges it, and no transaction of the sink has succeeded
+    /// since that attempt, or for a part of the record's batch (Z6). Returns the backoff in that case.
+    fn spare_after_trials(&mut self, failed: &mut Batch<T>) -> Option<Duration> {
+        let first = failed.deliveries.first().filter(|first| is_left_to_trials(first))?;
         let shard = first.handle();
+        if mem::take(&mut self.has_written_half) || !shard.is_failing(self.step) {
+            return None;
+        }
         // No later record will come that could end the wait of a job.
         if shard.settings().stop_at.is_some() {
-            shard.on_sink_denied("all later records fail too. If they are bad, reject them, or add `sink_check`");
+            shard.on_sink_denied("no later record succeeds. If the records are bad, reject them, or add `sink_check`");
         }
         let backoff = shard.settings().retries.backoff(first.attempt());
         failed.deliveries.iter_mut().for_each(Delivery::refund_attempt);
@@ -374,6 +376,7 @@ impl<T> SubBatches<T> {
         let acceptance = self.acceptance.take()?;
         let delay = self.overload.on_call_result(acceptance, capacity, &mut history.limit, now);
         if let Some(event) = self.search_event.take() {
+            self.has_written_half |= self.search.is_halving() && matches!(event, SearchEvent::Written(_));
             self.search.record(event, history);
             self.call.record(event, history);
         }

@@ -43,8 +43,6 @@ pub(super) struct TrialScheduler {
     refused_upto: Option<RecordKey>,
     /// With [`TrialStrategy::BackwardFromLast`]: the records that have failed their trials since the last failure.
     refused: Vec<RecordKey>,
-    /// The outcome of the last trial since the last failure.
-    last_outcome: Option<TrialOutcome>,
     /// Whether a trial is due, but no queued record is eligible for it.
     lacks_record: bool,
     /// The index in the queue at which to put back the record of the running trial.
@@ -56,11 +54,6 @@ impl TrialScheduler {
     /// [`TrialStrategy::Each`] is kept.
     pub(super) fn request(&mut self, strategy: Option<TrialStrategy>) {
         *self = Self { strategy, is_due: strategy.is_some(), refused_upto: self.refused_upto, ..Self::default() };
-    }
-
-    /// Returns whether there have been trials since the last failure, and none has succeeded.
-    pub(super) fn have_all_failed(&self) -> bool {
-        self.last_outcome.is_some_and(|outcome| outcome != TrialOutcome::Succeeded)
     }
 
     /// Returns whether the failed record still waits for the rest of its backoff after more records have been appended.
@@ -115,7 +108,6 @@ impl TrialScheduler {
     /// other outcome ends the round.
     pub(super) fn finish<T>(&mut self, trial: Batch<T>, outcome: TrialOutcome, queued: &mut ItemQueue<T>) {
         let key = trial.deliveries.first().map(|record| record.handle().key());
-        self.last_outcome = Some(outcome);
         let refused = if outcome == TrialOutcome::RecordFailed { key } else { None };
         self.is_due = match (self.strategy, refused) {
             (Some(TrialStrategy::Each), Some(_)) => {

@@ -347,11 +347,11 @@ impl SubscriptionContext {
     /// Call this only while [`SharedBreaker::awaits_success`] returns `true`.
     #[cold]
     pub(crate) fn on_sink_success(&self, success: ObservedSuccess) {
-        let was_open = self.breaker.is_open();
+        let was_limited = self.delivery_filter(Instant::now()) != DeliveryFilter::ALL;
         if let Some(lasted) = self.breaker.on_success(success) {
             self.log_sink_recovery(lasted);
         }
-        if was_open {
+        if was_limited {
             self.events.wake();
         }
     }

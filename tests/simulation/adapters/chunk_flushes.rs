@@ -8,7 +8,7 @@ use tokio::time::{Duration, sleep};
 use crate::{
     Batch, ChunkStreamExt, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
-        model::harness::{Harness, horizon, millis, name, reliable, seconds},
+        model::harness::{Harness, horizon, millis, name, reliable, seconds, works},
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
         sinks::database::during,
     },
@@ -199,7 +199,8 @@ async fn the_only_shard_gets_past_a_bad_last_record_without_a_timeout_for_each_a
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 30);
         harness.kinesis.split("a", ["b", "c"]);
-        let subscription = harness.instance("me").subscribe(reliable().max_attempts(5).dead_letter("dead")).await;
+        let subscription =
+            harness.instance("me").subscribe(reliable().max_attempts(5).dead_letter("dead").sink_check(works)).await;
         let table = Table::refusing(|row| name(row) == "a29");
         // No later record succeeds, so the last attempt is repeated for two minutes (B3), while the flushes back off.
         during(table.consume(consumer, items(subscription), 5_000, seconds(3_600)), sleep(seconds(600))).await;

@@ -20,7 +20,7 @@ use crate::{
     Delivery, DeliveryStreamExt, ErrorClass, FailureKind, HandlerError, KinesisError,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, name, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, name, range, seconds, works},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
             scripted_table::TableOp,
@@ -49,7 +49,8 @@ async fn each_answer_settles_its_record_and_transient_errors_are_passed_over() {
     harness.kinesis.put("a", 100);
     let instance = harness.instance("me");
     instance.service.fail(Rule::on(ServiceOp::GetRecords).times(3), FailureKind::Unreachable);
-    let records = instance.subscribe(horizon().max_attempts(2).dead_letter("dead").stop_at_tip()).await;
+    let records =
+        instance.subscribe(horizon().max_attempts(2).dead_letter("dead").sink_check(works).stop_at_tip()).await;
     let answer = async |record: &Delivery| {
         most.fetch_max(running.fetch_add(1, Relaxed) + 1, Relaxed);
         sleep(millis(5)).await;
@@ -69,7 +70,8 @@ async fn each_answer_settles_its_record_and_transient_errors_are_passed_over() {
 #[tokio::test(start_paused = true)]
 async fn an_outage_that_the_function_reports_spends_no_attempt() {
     let harness = Harness::new(&["a"]);
-    let records = harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead")).await;
+    let records =
+        harness.instance("me").subscribe(horizon().max_attempts(1).dead_letter("dead").sink_check(works)).await;
     let is_down = || (10_000..70_000).contains(&harness.millis());
     let handled = records.handle(8, async |_| if is_down() { Err(HandlerError::unavailable("down")) } else { Ok(()) });
     during(handled, join(produce(&harness, "a", 1_800, millis(500)), harness.until(100_000))).await;
@@ -159,7 +161,7 @@ async fn a_close_waits_for_the_dead_letters() {
     harness.kinesis.put("a", 3);
     let instance = harness.instance("me");
     instance.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), Fault::Delay(seconds(2)));
-    let records = instance.subscribe(horizon().dead_letter("dead")).await.close_on(sleep(seconds(1)));
+    let records = instance.subscribe(horizon().dead_letter("dead").sink_check(works)).await.close_on(sleep(seconds(1)));
     let handled = items(records).handle(8, async |item| {
         sleep(seconds(2 * index(item) as u64)).await;
         Err(HandlerError::reject("malformed"))

@@ -14,7 +14,7 @@ use tokio::time::{Duration, sleep};
 use crate::{
     DeadLetter, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+        model::harness::{Harness, down_during, horizon, millis, range, seconds, works},
         pipelines::steps::{EACH_ONCE, Item, Items, Transactions, index, items, parts, run_for, split, tally, to_end},
         sinks::database::{dead, during, produce},
     },
@@ -24,7 +24,7 @@ use crate::{
 
 /// Five attempts, dead letters, and the guard against runs of rejections.
 fn example() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead").stop_after_rejections(100)
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works).stop_after_rejections(100)
 }
 
 pub(super) fn reasons(harness: &Harness) -> Vec<String> {
@@ -132,7 +132,7 @@ async fn a_backfill_waits_for_a_lookup_that_runs_into_its_timeout() {
 async fn the_last_attempt_of_a_part_gives_its_record_up_with_that_reason() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
-    let stream = horizon().max_attempts(2).dead_letter("dead").stop_at_tip();
+    let stream = horizon().max_attempts(2).dead_letter("dead").sink_check(works).stop_at_tip();
     let look_up = async |item: &Item| match item.payload().as_str() {
         "a0/1" => pending().await,
         "a1/1" => Err(HandlerError::reject("malformed")),
@@ -180,7 +180,8 @@ async fn an_outage_of_the_lookup_makes_no_dead_letter_and_is_only_probed() {
         sampled(3, [(false, 1, 500), (true, 1, 500), (false, parts, 500), (true, parts, 500)])
     {
         let (harness, sink, lookups) = (Harness::new(&["a"]), Transactions::default(), Lookups::default());
-        let stream = if declares { horizon().max_attempts(1).dead_letter("dead") } else { example() };
+        let stream =
+            if declares { example().max_attempts(1) } else { example().sink_check(down_during(10_000..310_000)) };
         let items = items(harness.instance("me").subscribe(sink.resumes(stream)).await);
         let items = if each > 1 { split(items, each) } else { items };
         let rows = lookups.of(items, move |_, now| match now {
@@ -216,7 +217,7 @@ async fn with_default_settings_a_long_outage_of_the_lookup_stalls_the_health_and
 #[tokio::test(start_paused = true)]
 async fn lookups_that_succeed_do_not_end_an_outage_of_the_sink_behind_them() {
     let (harness, lookups, mut rng) = (Harness::new(&["a"]), Lookups::default(), Rng(1));
-    let items = items(harness.instance("me").subscribe(example()).await);
+    let items = items(harness.instance("me").subscribe(example().sink_check(down_during(10_000..70_000))).await);
     let written = lookups.of(items, move |_, _| fails_if(rng.one_in(20))).try_for_each(|row| {
         let is_down = (10_000..70_000).contains(&harness.millis());
         if is_down {
@@ -257,7 +258,7 @@ async fn a_pause_a_close_and_a_lost_lease_end_the_retries() {
 /// When the 300 records of a shard were written or given up, if `insert` always fails for these.
 async fn with_poison(poison: &[usize], pause: Duration) -> u128 {
     let (harness, sink) = (Harness::new(&["a"]), Transactions::default());
-    let items = items(harness.instance("me").subscribe(sink.resumes(example())).await);
+    let items = items(harness.instance("me").subscribe(sink.resumes(horizon().dead_letter("dead"))).await);
     let insert =
         |row: &Item| if poison.contains(&index(row)) { Err(FaultKind::Unknown.with_reason("a bug")) } else { Ok(()) };
     let done = async {
@@ -286,7 +287,7 @@ async fn a_poison_row_stops_a_sink_of_the_library_only_for_its_attempts() {
 #[tokio::test(start_paused = true)]
 async fn a_function_that_fails_for_every_row_for_a_minute_makes_no_dead_letter() {
     let (harness, sink) = (Harness::new(&["a"]), Transactions::default());
-    let items = items(harness.instance("me").subscribe(sink.resumes(example())).await);
+    let items = items(harness.instance("me").subscribe(sink.resumes(horizon().dead_letter("dead"))).await);
     let is_down = || (10_000..70_000).contains(&harness.millis());
     let written = sink.write(items, |_| if is_down() { Err(FaultKind::Unknown.with_reason("down")) } else { Ok(()) });
     during(written, join(produce(&harness, "a", 900, seconds(1)), harness.until(110_000))).await;
@@ -295,7 +296,7 @@ async fn a_function_that_fails_for_every_row_for_a_minute_makes_no_dead_letter()
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn halving_shows_that_a_row_of_the_users_ordered_sink_is_poison() {
+async fn a_poison_row_of_the_users_ordered_sink_takes_only_its_attempts() {
     let (harness, mut rows) = (Harness::new(&["a"]), 0);
     harness.kinesis.put("a", 300);
     let batches = items(harness.instance("me").subscribe(example().stop_at_tip()).await).batches(500).unwrap();
@@ -305,25 +306,4 @@ async fn halving_shows_that_a_row_of_the_users_ordered_sink_is_poison() {
     });
     to_end(process.in_order()).await.unwrap();
     assert_eq!((rows, dead(&harness).len(), harness.millis() / 1_000), (299, 1, 15));
-}
-
-// B3
-#[tokio::test(start_paused = true)]
-async fn a_record_that_keeps_its_last_attempt_backs_off_and_the_log_says_why() {
-    let (harness, logs, mut calls) = (Harness::new(&["a"]), CapturedLogs::new(), Vec::new());
-    harness.kinesis.put("a", 2);
-    let handled = items(harness.instance("me").subscribe(example()).await).try_for_each(|item| {
-        calls.extend((index(&item) == 1).then(|| (harness.millis() / 1_000, item.attempt())));
-        if index(&item) == 1 {
-            item.nack_because("bad");
-        } else {
-            item.ack();
-        }
-        ready(Ok(()))
-    });
-    run_for(130, handled).await;
-    assert_eq!(calls, [(0, 1), (1, 2), (3, 3), (7, 4), (15, 5), (31, 5), (47, 5), (77, 5), (107, 5)]);
-    let lines = logs.with("a record keeps its last attempt");
-    assert!(lines[0].contains("sequence_number=a1") && lines[0].contains("another record succeeds"), "{lines:?}");
-    harness.until(135_000).await;
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Delivery, DeliveryStreamExt, KinesisPosition,
-    simulation::model::harness::{Harness, block_until, horizon, millis, name, seconds, within},
+    simulation::model::harness::{Harness, block_until, horizon, millis, name, seconds, within, works},
 };
 
 /// A decoder that counts its calls, and makes ten items of each record.
@@ -33,7 +33,7 @@ fn counting(calls: &Arc<AtomicUsize>) -> impl Fn(&Bytes) -> Result<[u8; 10], Inf
 async fn records_errors_and_rejections_keep_their_order_although_later_ones_finish_first() {
     let harness = Harness::new(&["a"]);
     (0..7).for_each(|number| harness.kinesis.put_data("a", vec![number]));
-    let records = harness.instance("i").subscribe(horizon().dead_letter("dead").stop_at_tip()).await;
+    let records = harness.instance("i").subscribe(horizon().dead_letter("dead").sink_check(works).stop_at_tip()).await;
     let fail_the_fifth = |record: Delivery| {
         if name(&record) == "a4" {
             record.ack();
@@ -159,7 +159,7 @@ async fn a_loop_that_turns_slow_does_not_spend_the_drain_on_what_was_decoded_ahe
 async fn a_run_of_rejections_stops_at_its_limit_although_more_was_decoded_ahead() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1_000);
-    let stream = horizon().read_limit(1_000).dead_letter("dead").stop_after_rejections(100);
+    let stream = horizon().read_limit(1_000).dead_letter("dead").sink_check(works).stop_after_rejections(100);
     let records = harness.instance("i").subscribe(stream).await;
     let decoded = records.decode_each(|_| Err::<(), _>("malformed")).parallel().threads(2);
     assert!(decoded.handle(1, async |_| io::Result::Ok(())).await.is_err());

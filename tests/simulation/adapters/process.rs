@@ -16,7 +16,7 @@ use crate::{
     engine::dead_letters::dead_letter::DeadLetter,
     error::KinesisError,
     position::KinesisPosition,
-    simulation::model::harness::{Harness, horizon, millis, name, names, next, range, seconds, within},
+    simulation::model::harness::{Harness, horizon, millis, name, names, next, range, seconds, within, works},
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
 };
@@ -26,7 +26,7 @@ mod random;
 
 /// A stream whose spent records become dead letters after two attempts.
 fn two_attempts() -> KinesisStream {
-    horizon().max_attempts(2).dead_letter("dead")
+    horizon().max_attempts(2).dead_letter("dead").sink_check(works)
 }
 
 /// The calls of a handler, in order: the time in milliseconds, the first and the last record.
@@ -287,20 +287,16 @@ async fn a_poison_record_at_the_tip_has_all_its_attempts_before_the_stream_ends(
     for records in [2, 1] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", records);
-        let stream = horizon().max_attempts(3).dead_letter("dead").stop_at_tip();
+        let stream = horizon().max_attempts(3).dead_letter("dead").sink_check(works).stop_at_tip();
         let batches = harness.instance("me").subscribe(stream).await.batches(10).unwrap().max_wait(seconds(600));
         let write = async |batch: Arc<Batch>| if name(&batch.deliveries()[0]) == "a0" { Err("poison") } else { Ok(()) };
         let result = batches.process(1, write).await;
         sleep(seconds(2)).await;
-        // Without a good record that shows that the handler works, the job fails after `patience` (B3).
-        let (letters, checkpoint, time) = if records == 2 {
-            (vec!["a0#3: poison"], "after a1", 0..30_000)
-        } else {
-            (vec![], "at a0", 120_000..140_000)
-        };
-        assert_eq!((result.is_ok(), harness.checkpoint("a").await.as_str()), (records == 2, checkpoint));
-        assert_eq!(dead(&harness), letters);
-        assert!(time.contains(&harness.millis()), "{}", harness.millis());
+        // A job whose only record is bad has had no success (B6).
+        let checkpoint = format!("after a{}", records - 1);
+        assert_eq!((result.is_ok(), harness.checkpoint("a").await), (records == 2, checkpoint));
+        assert_eq!(dead(&harness), ["a0#3: poison"]);
+        assert!(harness.millis() < 30_000, "{}", harness.millis());
     }
 }
 

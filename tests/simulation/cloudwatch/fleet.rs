@@ -13,7 +13,7 @@ use crate::{
     CloudWatchMetrics, ConnectedKinesisBroker, DeliveryStreamExt, FailureKind, HandlerError, HealthLimits,
     KinesisStream, Outgoing,
     simulation::model::{
-        harness::{Harness, Instance, horizon, millis, seconds},
+        harness::{Harness, Instance, horizon, millis, seconds, works},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -50,7 +50,7 @@ struct Fleet {
 }
 
 fn stream() -> KinesisStream {
-    horizon().poll_interval(seconds(2)).max_attempts(5).dead_letter("dead")
+    horizon().poll_interval(seconds(2)).max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 impl Fleet {

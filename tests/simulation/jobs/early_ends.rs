@@ -14,7 +14,7 @@ use crate::{
     engine::connection::Connection,
     simulation::{
         model::{
-            harness::{Harness, millis, reliable, seconds},
+            harness::{Harness, millis, reliable, seconds, works},
             put_service::{Outcome, PutService},
             script::{Fault, Rule},
         },
@@ -80,7 +80,8 @@ async fn a_step_after_take_fails_only_if_it_leaves_a_failed_record() {
         harness.kinesis.put("a", 200);
         let nightly = Job::new(*ending).answering(move |row| if index(row) == 59 { trouble } else { Answer::Stores });
         let run = async || {
-            let subscription = nightly.subscribe(&harness, "me", reliable().dead_letter("dead")).await;
+            let subscription =
+                nightly.subscribe(&harness, "me", reliable().dead_letter("dead").sink_check(works)).await;
             let closer = subscription.closer();
             let result = nightly.write_all(items(subscription).take(50).boxed()).await;
             closer.close().await;

@@ -9,7 +9,7 @@ use crate::{
         service::{FailureKind, StoreError, StoreErrorKind},
     },
     simulation::model::{
-        harness::{Harness, Instance, millis, next, reliable, seconds},
+        harness::{Harness, Instance, millis, next, reliable, seconds, works},
         script::{Fault, Rule},
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -96,7 +96,8 @@ async fn new_keys_do_not_keep_the_dead_letter_stream_from_being_created() {
         harness.kinesis.lacks("dead");
         let me = harness.instance("me");
         me.service.refuse_keys(rule);
-        let _subscription = me.subscribe(reliable().dead_letter("dead").dead_letter_if_missing(1)).await;
+        let _subscription =
+            me.subscribe(reliable().dead_letter("dead").sink_check(works).dead_letter_if_missing(1)).await;
         harness.kinesis.describe("dead").unwrap();
     }
 }
@@ -123,7 +124,7 @@ async fn a_dead_letter_that_is_refused_for_new_keys_is_written_a_second_later() 
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(reliable().dead_letter("dead")).await;
+    let mut subscription = me.subscribe(reliable().dead_letter("dead").sink_check(works)).await;
     me.service.refuse_keys(Rule::on(ServiceOp::PutRecord));
     next(&mut subscription).await.reject("malformed");
     sleep(seconds(2)).await;

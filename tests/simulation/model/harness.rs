@@ -2,6 +2,9 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
+    future::{Ready, ready},
+    ops::Range,
     sync::{Arc, LazyLock},
 };
 
@@ -221,6 +224,17 @@ pub(crate) fn horizon() -> KinesisStream {
 /// The harness's stream, with the default settings.
 pub(crate) fn reliable() -> KinesisStream {
     KinesisStream::reliable(STREAM)
+}
+
+/// The check of a sink that is never down.
+pub(crate) fn works() -> Ready<Result<(), Infallible>> {
+    ready(Ok(()))
+}
+
+/// The check of a sink that is down for these milliseconds from now.
+pub(crate) fn down_during(millis: Range<u128>) -> impl Fn() -> Ready<Result<(), &'static str>> + Clone {
+    let start = Instant::now();
+    move || ready(if millis.contains(&start.elapsed().as_millis()) { Err("down") } else { Ok(()) })
 }
 
 /// The next item, which must be a record.

@@ -8,12 +8,12 @@ use tokio::time::{sleep, timeout};
 use super::steps::{Item, Items, items, to_end};
 use crate::{
     Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream, TryChunkStreamExt,
-    simulation::model::harness::{Harness, horizon, millis, seconds},
+    simulation::model::harness::{Harness, horizon, millis, seconds, works},
 };
 
 async fn backlog(harness: &Harness, stream: KinesisStream) -> Items {
     harness.kinesis.put("a", 400);
-    items(harness.instance("me").subscribe(stream.dead_letter("dead")).await)
+    items(harness.instance("me").subscribe(stream.dead_letter("dead").sink_check(works)).await)
 }
 
 fn dead_letters(harness: &Harness) -> Vec<DeadLetter> {

@@ -13,7 +13,7 @@ use tokio::{join, time::sleep};
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisStream,
     simulation::model::{
-        harness::{Harness, horizon, millis, name},
+        harness::{Harness, horizon, millis, name, works},
         limit::{Limit, Limiter},
     },
     util::mutex::lock,
@@ -187,7 +187,7 @@ impl Deploy {
 }
 
 fn as_in_the_readme() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead")
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 // A17
@@ -230,7 +230,8 @@ async fn leftovers_that_fail_again_neither_delay_nor_stop_a_busy_shard() {
     let old = horizon().remember_acks();
     let new = as_in_the_readme().remember_acks();
     LATE.play(old.clone(), new, 3).await;
-    LATE.play(old.clone(), old.max_attempts(5).dead_letter("dead").stop_after_rejections(20), 30).await;
+    LATE.play(old.clone(), old.max_attempts(5).dead_letter("dead").sink_check(works).stop_after_rejections(20), 30)
+        .await;
 }
 
 // A17, A15

@@ -14,7 +14,7 @@ use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, run_for, 
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, error, horizon, millis, name, next, range, seconds},
+        model::harness::{CapturedLogs, Harness, error, horizon, millis, name, next, range, seconds, works},
         sinks::database::{during, produce},
     },
     sinks::database::recovery::{DatabaseFailure, FaultKind},
@@ -36,7 +36,8 @@ async fn aggregates_wait_through_any_number_of_restarts_for_a_program_that_unpac
         harness.kinesis.put_aggregate("a", 10);
     }
     for _ in 0..5 {
-        let records = harness.instance("me").subscribe(horizon().refuse_aggregates().dead_letter("dead")).await;
+        let records =
+            harness.instance("me").subscribe(horizon().refuse_aggregates().dead_letter("dead").sink_check(works)).await;
         let error = to_end(records.handle(32, succeed)).await.unwrap_err().to_string();
         assert!(error.contains("remove `refuse_aggregates()`"), "{error}");
     }

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::steps::{Item, index, items, look_up, split, to_end};
 use crate::{
     DeliveryStreamExt, KinesisError,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, seconds, works},
 };
 
 async fn succeed(_: &Item) -> Result<(), Infallible> {
@@ -105,7 +105,7 @@ async fn an_outage_after_take_ends_handle_within_the_drain_and_gives_up_no_part(
     let harness = Harness::new(&["a"]);
     let logs = CapturedLogs::new();
     harness.kinesis.put_keys("a", "kkk");
-    let stream = horizon().max_attempts(10).dead_letter_with(async |_| Ok::<_, Infallible>(()));
+    let stream = horizon().max_attempts(10).sink_check(works).dead_letter_with(async |_| Ok::<_, Infallible>(()));
     let parts = split(items(harness.instance("me").subscribe(stream).await), 3).take(9);
     let handled = parts.handle(4, async |_: &Item| Err("down")).in_key_order();
     assert!(matches!(timeout(seconds(21), handled).await.unwrap(), Err(KinesisError::Incomplete { .. })));
@@ -116,7 +116,7 @@ async fn an_outage_after_take_ends_handle_within_the_drain_and_gives_up_no_part(
 // B9, A2
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_call_that_owns_its_delivery_neither_acknowledges_it_nor_spends_an_attempt() {
-    let with_letters = horizon().max_attempts(1).dead_letter_with(async |_| Ok::<_, Infallible>(()));
+    let with_letters = horizon().max_attempts(1).sink_check(works).dead_letter_with(async |_| Ok::<_, Infallible>(()));
     for stream in [horizon().ack_on_drop(), with_letters] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", "klm");

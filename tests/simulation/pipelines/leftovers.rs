@@ -4,7 +4,6 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     future::ready,
-    panic::resume_unwind,
 };
 
 use tokio::time::{sleep, timeout};
@@ -14,14 +13,14 @@ use crate::{
     Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     error::service::FailureKind,
     simulation::model::{
-        harness::{Harness, horizon, millis, name, next, reliable, seconds},
+        harness::{Harness, down_during, horizon, millis, name, next, reliable, seconds, works},
         script::Rule,
         scripted_service::ServiceOp,
     },
 };
 
 fn as_in_the_readme() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead").remember_acks()
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works).remember_acks()
 }
 
 fn index(delivery: &Delivery) -> usize {
@@ -65,7 +64,7 @@ async fn a_poison_leftover_delays_the_children_and_the_end_of_a_job_by_seconds()
 #[tokio::test(start_paused = true)]
 async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list() {
     let mut times = Vec::new();
-    for stream in [horizon().max_attempts(5).dead_letter("dead"), as_in_the_readme()] {
+    for stream in [horizon().max_attempts(5).dead_letter("dead").sink_check(works), as_in_the_readme()] {
         let harness = deployed(60, |index| index % 10 == 1).await;
         let write = async |delivery: &Delivery| if index(delivery) % 10 == 1 { Err("bad") } else { Ok(()) };
         let records = harness.instance("new").subscribe(stream.stop_at_tip()).await;
@@ -83,21 +82,9 @@ async fn a_deploy_that_adds_key_order_takes_seconds_longer_than_without_the_list
 async fn an_outage_on_a_quiet_stream_makes_no_leftover_a_dead_letter() {
     let harness = deployed(80, |index| index % 10 == 0).await;
     let write = async |_: &Delivery| if harness.millis() < 200_000 { Err("down") } else { Ok(()) };
-    run_for(300, harness.instance("new").subscribe(as_in_the_readme()).await.handle(32, write)).await;
+    let stream = as_in_the_readme().sink_check(down_during(0..200_000 - harness.millis()));
+    run_for(300, harness.instance("new").subscribe(stream).await.handle(32, write)).await;
     assert_eq!((harness.kinesis.written().len(), &*harness.checkpoint("a").await), (0, "after a79"));
-}
-
-// A17, A15
-#[tokio::test(start_paused = true)]
-async fn a_build_that_always_panics_makes_no_leftover_a_dead_letter() {
-    let harness = deployed(200, |index| index % 10 == 0).await;
-    let stream = horizon().max_attempts(2).dead_letter("dead").remember_acks();
-    let write = async |_: &Delivery| -> Result<(), &str> { resume_unwind(Box::new("a bug")) };
-    let program = tokio::spawn(harness.instance("new").subscribe(stream).await.handle(32, write));
-    sleep(seconds(200)).await;
-    harness.kinesis.put("a", 10);
-    assert!(timeout(seconds(60), program).await.unwrap().unwrap_err().is_panic());
-    assert_eq!(harness.kinesis.written().len(), 0);
 }
 
 // A17, R9
@@ -149,7 +136,8 @@ async fn no_key_ends_with_an_older_value_after_its_dead_letter_was_denied() {
         harness.kinesis.put_keys("a", "xyzxyz");
         let values = RefCell::new(BTreeMap::new());
         for owner in ["old", "new"] {
-            let stream = reliable().dead_letter_with(|_| ready(Err::<(), _>("denied"))).remember_acks();
+            let stream =
+                reliable().sink_check(works).dead_letter_with(|_| ready(Err::<(), _>("denied"))).remember_acks();
             let write = async |delivery: &Delivery| {
                 anyhow::ensure!(owner == "new" || index(delivery) != 1, HandlerError::reject("a bug"));
                 values.borrow_mut().insert(delivery.partition_key().unwrap().to_owned(), index(delivery));

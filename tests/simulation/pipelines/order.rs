@@ -9,7 +9,7 @@ use super::steps::{Item, Items, index, items, look_up, run_for, split, to_end};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, SinkPosition,
     TryChunkStreamExt,
-    simulation::model::harness::{Harness, horizon, millis, range, seconds},
+    simulation::model::harness::{Harness, horizon, millis, range, seconds, works},
 };
 
 const SHARDS: [&str; 3] = ["a", "b", "c"];
@@ -111,10 +111,10 @@ async fn only_behind_a_resequencer_does_a_failing_part_hold_up_its_shard_in_chun
 
 // A8, B3
 #[tokio::test(start_paused = true)]
-async fn a_half_that_succeeds_is_no_evidence_against_all_records_of_the_next_call() {
+async fn a_single_attempt_is_not_lost_to_the_failure_of_a_whole_call() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 8);
-    let stream = horizon().max_attempts(1).dead_letter("dead").stop_at_tip();
+    let stream = horizon().max_attempts(1).dead_letter("dead").sink_check(works).stop_at_tip();
     let write = async |rows: Arc<Batch<String>>| match rows.payloads().any(|row| row == "a6") {
         true if rows.len() == 8 => Err("a row violates a constraint"),
         true => Ok(BatchFailures::all("a row violates a constraint")),
@@ -130,7 +130,7 @@ async fn a_half_that_succeeds_is_no_evidence_against_all_records_of_the_next_cal
 async fn the_other_parts_of_a_record_that_is_given_up_wait_for_no_evidence() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
-    let stream = horizon().max_attempts(1).dead_letter("dead").stop_at_tip();
+    let stream = horizon().max_attempts(1).dead_letter("dead").sink_check(works).stop_at_tip();
     let parts = split(items(harness.instance("me").subscribe(stream).await), 100).resequence();
     to_end(parts.handle(1, async |part| if index(part) == 1 { Err("malformed") } else { Ok(()) })).await.unwrap();
     assert_eq!(harness.kinesis.written().len(), 1);

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::pending,
+    future::{pending, ready},
     ops::Range,
     panic::resume_unwind,
     sync::{Arc, Mutex},
@@ -11,7 +11,10 @@ use std::{
 
 use futures::TryStreamExt;
 use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
-use tokio::{runtime::Builder, time::sleep};
+use tokio::{
+    runtime::Builder,
+    time::{Instant, sleep},
+};
 
 use super::steps::{Item, Items, items};
 use crate::{
@@ -53,7 +56,8 @@ struct Plan {
     max_attempts: u32,
     /// The longest call that succeeds, in milliseconds.
     slowest: u64,
-    /// The number of the call at which the outage begins, and its milliseconds.
+    /// The number of the call at which the outage begins, and its milliseconds. It outlasts a timeout and the wait for
+    /// the next check, which could not see it otherwise.
     outage: (u64, u64),
     in_outage: Failure,
     bad: BTreeMap<String, Failure>,
@@ -78,7 +82,7 @@ impl Plan {
             slots: *rng.pick(&[8, 32, 200]),
             max_attempts: *rng.pick(&[1, 5]),
             slowest: *rng.pick(&[5, 100, 600]),
-            outage: (1 + rng.below(if caller == Process { 30 } else { 200 }), rng.below(150_000)),
+            outage: (1 + rng.below(if caller == Process { 30 } else { 200 }), 3_000 + rng.below(150_000)),
             in_outage,
             bad,
         }
@@ -90,7 +94,7 @@ struct Downstream<'a> {
     harness: &'a Harness,
     rng: Mutex<Rng>,
     /// How many calls have begun, and the milliseconds of the outage once it has begun.
-    calls: Mutex<(u64, Range<u128>)>,
+    calls: Arc<Mutex<(u64, Range<u128>)>>,
     written: Mutex<BTreeSet<String>>,
 }
 
@@ -183,10 +187,12 @@ async fn play(mut rng: Rng) {
         plan: &plan,
         harness: &harness,
         rng: Mutex::new(Rng(rng.below(u64::MAX))),
-        calls: Mutex::default(),
+        calls: Arc::default(),
         written: Mutex::default(),
     };
-    let stream = horizon().max_attempts(plan.max_attempts).dead_letter("dead");
+    let (calls, start) = (Arc::clone(&downstream.calls), Instant::now());
+    let check = move || ready(if lock(&calls).1.contains(&start.elapsed().as_millis()) { Err("down") } else { Ok(()) });
+    let stream = horizon().max_attempts(plan.max_attempts).dead_letter("dead").sink_check(check);
     let items = items(harness.instance("me").subscribe(stream).await);
     let due = during(downstream.pipeline(items), traffic(&harness, &mut rng)).await;
     let bad = plan.bad.keys().cloned().collect::<BTreeSet<_>>();

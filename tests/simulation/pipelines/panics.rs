@@ -17,7 +17,7 @@ use super::steps::{
 use crate::{
     Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds, works},
         sinks::database::dead,
     },
     util::mutex::lock,
@@ -249,7 +249,7 @@ fn step(function: Function, items: Items, is_bad: IsBad) -> Items {
 }
 
 fn limited() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead")
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 fn all_but(is_bad: IsBad) -> Vec<String> {
@@ -314,12 +314,10 @@ async fn the_panic_goes_on_once_every_record_panics() {
         let (backfill, said) = (Backfill::new(), logs.with("the process is broken").len());
         IS_BROKEN.set(false);
         let ended = backfill.run_within(seconds(200), function, limited(), breaks).await;
-        assert_eq!(backfill.letters(), [""; 0], "{function:?}");
-        // These sinks get no probe, so only one record ever panics, and the job fails for lack of evidence (B3).
-        if matches!(function, Function::Insert | Function::Partition) {
-            assert!(matches!(ended, Some(Err(KinesisError::Lasting { .. }))), "{ended:?}");
-            continue;
-        }
+        // In order, each record has used its attempts before the next one can panic.
+        let is_ordered = matches!(function, Function::ProcessInOrder | Function::WeightForPositions | Function::Insert);
+        let most = if is_ordered || matches!(function, Function::Fold | Function::Partition) { 9 } else { 0 };
+        assert!(backfill.letters().len() <= most, "{function:?}: {:?}", backfill.letters());
         assert!(ended.is_none(), "{function:?}: {ended:?}");
         assert_eq!(logs.with("the process is broken").len(), said + 1, "{function:?}");
     }
@@ -366,7 +364,7 @@ async fn a_panic_of_the_function_for_dead_letters_is_a_failed_write() {
     let (harness, calls) = (Harness::new(&["a"]), Arc::new(Mutex::new(0)));
     harness.kinesis.put("a", 1);
     let counted = Arc::clone(&calls);
-    let stream = horizon().dead_letter_with(move |_| {
+    let stream = horizon().sink_check(works).dead_letter_with(move |_| {
         *lock(&counted) += 1;
         let call = *lock(&counted);
         check(|call| call < 3, &format!("a{call}"));
@@ -385,7 +383,7 @@ async fn a_panic_of_the_function_for_dead_letters_is_a_failed_write() {
 async fn a_function_for_dead_letters_that_always_panics_ends_the_subscription() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 15);
-    let stream = horizon().dead_letter_with(|_| {
+    let stream = horizon().sink_check(works).dead_letter_with(|_| {
         check(|_| true, "a0");
         ready(Ok::<_, Infallible>(()))
     });

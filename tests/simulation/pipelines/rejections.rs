@@ -9,7 +9,7 @@ use super::steps::{Bucket, Item, Transactions, index, into_table, items, take_ou
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, seconds, works},
         positions::exactly_once::sink::Sink,
         sinks::database::{dead, during, produce},
     },
@@ -95,7 +95,7 @@ async fn bad_records_among_good_ones_are_no_run_although_they_are_given_up_in_a_
     for verdict in verdicts {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 1_000);
-        let stream = horizon().max_attempts(2).dead_letter("dead").stop_at_tip();
+        let stream = horizon().max_attempts(2).dead_letter("dead").sink_check(works).stop_at_tip();
         let items = take_out(
             items(harness.instance("me").subscribe(stream).await),
             |item| index(item).is_multiple_of(3),
@@ -124,7 +124,7 @@ async fn after_the_stop_a_repaired_program_gets_every_record_that_is_no_dead_let
     for is_exactly_once in [false, true] {
         let (harness, sink, mut rows) = (Harness::new(&["a"]), Sink::default(), Vec::new());
         harness.kinesis.put("a", 2_000);
-        let stream = horizon().dead_letter("dead").stop_after_rejections(50).stop_at_tip();
+        let stream = horizon().dead_letter("dead").sink_check(works).stop_after_rejections(50).stop_at_tip();
         let stream = if is_exactly_once {
             sink.resumes(stream)
         } else {
@@ -155,7 +155,7 @@ async fn after_the_stop_a_repaired_program_gets_every_record_that_is_no_dead_let
 async fn records_that_a_sink_of_the_users_has_passed_become_dead_letters_before_the_stop() {
     let (harness, sink) = (Harness::new(&["a"]), Sink::default());
     harness.kinesis.put("a", 2_000);
-    let stream = sink.resumes(horizon().dead_letter("dead").stop_after_rejections(50));
+    let stream = sink.resumes(horizon().dead_letter("dead").sink_check(works).stop_after_rejections(50));
     let batches = items(harness.instance("me").subscribe(stream).await).batches(200).unwrap();
     let pass_and_reject = |batch: Batch<String>| {
         sink.move_to(&batch.sink_positions()[0]);
@@ -174,7 +174,12 @@ async fn scattered_bad_records_after_a_short_run_do_not_reach_the_limit() {
     for is_rejected_at_once in [false, true] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 10_020);
-        let stream = horizon().max_attempts(5).dead_letter("dead").stop_after_rejections(100).max_in_flight(20_000);
+        let stream = horizon()
+            .max_attempts(5)
+            .dead_letter("dead")
+            .sink_check(works)
+            .stop_after_rejections(100)
+            .max_in_flight(20_000);
         let items = items(harness.instance("me").subscribe(stream.stop_at_tip()).await);
         let is_bad = |item: &Item| index(item) < 20 || index(item).is_multiple_of(100);
         let ended = if is_rejected_at_once {
@@ -192,7 +197,12 @@ async fn scattered_bad_records_after_a_short_run_do_not_reach_the_limit() {
 async fn a_run_whose_records_are_given_up_out_of_order_reaches_the_limit() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2_000);
-    let items = items(harness.instance("me").subscribe(horizon().dead_letter("dead").stop_after_rejections(100)).await);
+    let items = items(
+        harness
+            .instance("me")
+            .subscribe(horizon().dead_letter("dead").sink_check(works).stop_after_rejections(100))
+            .await,
+    );
     let handled = items.handle(32, async |item| {
         sleep(millis(10 + index(item) as u64 * 7_919 % 200)).await;
         Err(HandlerError::reject("unknown field"))
@@ -206,7 +216,12 @@ async fn a_run_whose_records_are_given_up_out_of_order_reaches_the_limit() {
 async fn the_calls_that_run_at_the_stop_finish() {
     let (harness, finished) = (Harness::new(&["a"]), Mutex::new(0));
     harness.kinesis.put("a", 500);
-    let items = items(harness.instance("me").subscribe(horizon().dead_letter("dead").stop_after_rejections(100)).await);
+    let items = items(
+        harness
+            .instance("me")
+            .subscribe(horizon().dead_letter("dead").sink_check(works).stop_after_rejections(100))
+            .await,
+    );
     let handled = items.handle(32, async |item| {
         if index(item) >= 20 {
             return Err(HandlerError::reject("unknown field"));

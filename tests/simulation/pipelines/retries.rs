@@ -11,7 +11,7 @@ use super::steps::{Bucket, EACH_ONCE, Item, files, folds, items, parts, split, t
 use crate::{
     DeliveryStreamExt, ErrorClass,
     simulation::{
-        model::harness::{Harness, horizon, range, seconds},
+        model::harness::{Harness, horizon, range, seconds, works},
         sinks::database::{during, produce},
     },
     util::mutex::lock,
@@ -64,7 +64,7 @@ struct Outage {
 async fn uploads_fail(failing: &[&str], time: usize) -> Outage {
     let (harness, outage) = (Harness::new(&["a", "b"]), Mutex::new(Outage::default()));
     harness.kinesis.put("a", 10);
-    let subscription = harness.instance("me").subscribe(horizon().dead_letter("dead")).await;
+    let subscription = harness.instance("me").subscribe(horizon().dead_letter("dead").sink_check(works)).await;
     let stats = subscription.stats_handle();
     let items = take_out(items(subscription), |item| item.payload() == "a5", |item: Item| item.reject("malformed"));
     let uploads = folds(items, seconds(3)).for_each(|file| {

@@ -22,7 +22,7 @@ use crate::{
     TryChunkStreamExt,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, next, range, reliable, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, next, range, reliable, seconds, works},
             script::{self, Rule},
             scripted_service::ServiceOp,
         },
@@ -308,7 +308,8 @@ async fn a_pause_of_the_user_does_not_count() {
 async fn a_reason_has_the_causes_of_its_error_in_the_log_and_in_the_dead_letter() {
     for way in ["delivery", "batch", "handler"] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-        let (items, _) = subscribe(&harness, &["a"], 2, horizon().max_attempts(1).dead_letter("dead")).await;
+        let (items, _) =
+            subscribe(&harness, &["a"], 2, horizon().max_attempts(1).dead_letter("dead").sink_check(works)).await;
         let error = || anyhow::anyhow!("connection refused").context("cannot notify");
         // The second record shows that the sink works (B3).
         let is_good = |item: &Item| item.payload() == "a1";
@@ -370,8 +371,7 @@ async fn a_second_outage_with_another_cause_is_logged_in_full() {
 async fn only_an_inferred_outage_names_bad_records_as_its_other_cause() {
     for is_inferred in [true, false] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-        let stream = horizon().max_attempts(5).dead_letter("dead");
-        let (items, stats) = subscribe(&harness, &["a"], 12, stream).await;
+        let (items, stats) = subscribe(&harness, &["a"], 12, horizon()).await;
         let error =
             || if is_inferred { anyhow::anyhow!("refused") } else { HandlerError::unavailable("refused").into() };
         let mut samples = during(items.handle(32, async |_| Err(error())), health_for(90, &stats)).await;

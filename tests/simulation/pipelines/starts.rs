@@ -16,7 +16,7 @@ use crate::{
     error::chain::ErrorChain,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
+            harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds, works},
             script::{Fault, Rule},
         },
         positions::exactly_once::sink::Sink,
@@ -325,7 +325,7 @@ async fn a_bounded_read_repeats_no_record_that_was_filtered_or_is_a_dead_letter(
                 let decoded = take_out(items(subscription), |item| index(item) == 500, |item| item.reject("malformed"));
                 decoded.filter_acking(|item| index(item) == 0).boxed()
             };
-            let stream = horizon().dead_letter("dead").stop_at_tip();
+            let stream = horizon().dead_letter("dead").sink_check(works).stop_at_tip();
             to_end(target.run(if forgets { &anew } else { &harness }, stream, steps)).await.unwrap();
             assert_eq!(stats.unwrap().snapshot().shards[0].records, expected, "{kind}");
         }

@@ -18,7 +18,7 @@ use crate::{
     Delivery, DeliveryStreamExt, FailureKind, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, range, seconds},
+            harness::{CapturedLogs, Harness, horizon, millis, range, seconds, works},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
             scripted_table::TableOp,
@@ -408,7 +408,10 @@ async fn a_drain_that_runs_out_for_a_dead_letter_names_its_destination() {
         } else {
             instance.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Unreachable);
         }
-        let records = instance.subscribe(horizon().dead_letter("quakes-dead")).await.close_on(sleep(seconds(1)));
+        let records = instance
+            .subscribe(horizon().dead_letter("quakes-dead").sink_check(works))
+            .await
+            .close_on(sleep(seconds(1)));
         to_end(records.handle(8, async |_| Err(HandlerError::reject("malformed")))).await.unwrap();
         let lines = logs.with("the drain ran out");
         assert!(matches!(&lines[..], [line] if line.contains("quakes-dead") && !line.contains("leaving")), "{lines:?}");

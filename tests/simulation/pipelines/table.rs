@@ -13,7 +13,7 @@ use crate::{
     Batch, DeliveryStreamExt, FailureKind, KinesisStream,
     simulation::{
         model::{
-            harness::{Harness, horizon, millis, next, range, reliable, seconds},
+            harness::{Harness, horizon, millis, next, range, reliable, seconds, works},
             script::Rule,
             scripted_service::ServiceOp,
         },
@@ -151,7 +151,7 @@ async fn the_position_does_not_pass_a_rejected_record_before_its_dead_letter_is_
     let [first, second] = ["first", "second"].map(|owner| harness.instance(owner));
     first.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Throttled);
     for instance in [first, second] {
-        let items = items(instance.subscribe(sink.resumes(reliable().dead_letter("dead"))).await);
+        let items = items(instance.subscribe(sink.resumes(reliable().dead_letter("dead").sink_check(works))).await);
         let items = take_out(items, |item| index(item) == 5, |item: Item| item.reject("malformed"));
         kill_after(30, &instance, into_table(items, 500, &sink)).await;
     }

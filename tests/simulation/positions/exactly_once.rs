@@ -17,6 +17,7 @@ use crate::{
     simulation::model::{
         harness::{
             CapturedLogs, Harness, error, horizon, latest, millis, name, names, next, range, seconds, take, within,
+            works,
         },
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -336,7 +337,7 @@ async fn a_batch_that_a_late_writer_still_holds_keeps_its_place_in_the_order() {
 async fn a_record_that_is_rejected_while_the_subscription_closes_becomes_a_dead_letter() {
     let (harness, sink) = (Harness::new(&["a"]), Sink::default());
     harness.kinesis.put("a", 2);
-    let stream = || sink.resumes(horizon().dead_letter("dead"));
+    let stream = || sink.resumes(horizon().dead_letter("dead").sink_check(works));
     let mut subscription = harness.instance("me").subscribe(stream()).await;
     let mut records = take(&mut subscription, 2).await;
     let to = records[1].sink_position();
@@ -361,23 +362,14 @@ async fn closing_waits_for_the_dead_letter_of_a_record_that_was_dropped_at_its_l
     let me = harness.instance("me");
     // The first write fails, and the next one waits for a second.
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Throttled);
-    let mut subscription = me.subscribe(sink.resumes(horizon().dead_letter("dead").max_attempts(1))).await;
+    let mut subscription =
+        me.subscribe(sink.resumes(horizon().dead_letter("dead").sink_check(works).max_attempts(1))).await;
     let mut records = take(&mut subscription, 3).await;
     records.sort_by(|one, other| name(one).cmp(name(other)));
     records.remove(2).reject("no digit");
     assert!(matches!(error(&mut subscription).await, KinesisError::DeadLetter { .. }));
-    // A last attempt counts only once a later record has succeeded (B3).
-    drop(records.remove(0));
-    harness.kinesis.put("b", 1);
-    let last_attempt = loop {
-        let record = next(&mut subscription).await;
-        if name(&record) == "b1" {
-            record.ack();
-            break next(&mut subscription).await;
-        }
-    };
     me.service.fail(Rule::on(ServiceOp::PutRecord), FailureKind::Throttled);
-    drop(last_attempt);
+    drop(records.remove(0));
     let to = records[0].sink_position();
     sink.write(&to, vec![(to.clone(), "a1".into())]).unwrap();
     records.remove(0).ack();

@@ -13,7 +13,7 @@ use crate::{
     publishing::record::Outgoing,
     simulation::{
         adapters::shapes::modes,
-        model::harness::{Harness, horizon, millis, names, next, seconds, take, within},
+        model::harness::{Harness, horizon, millis, names, next, seconds, take, within, works},
     },
 };
 
@@ -104,8 +104,10 @@ async fn a_record_that_can_never_be_published_becomes_one_dead_letter_and_the_re
         });
         let mut failed_runs = 0;
         for _ in 0..3 {
-            let subscription =
-                harness.instance("me").subscribe(stream.clone().max_attempts(5).dead_letter("dead")).await;
+            let subscription = harness
+                .instance("me")
+                .subscribe(stream.clone().max_attempts(5).dead_letter("dead").sink_check(works))
+                .await;
             let closer = subscription.closer();
             let records = subscription.map_ok(move |delivery| match onwards(delivery) {
                 (record, acker) if record.payload() == "a1" => (Outgoing::new(key, "x"), acker),
@@ -133,7 +135,7 @@ async fn a_failure_of_the_target_stream_makes_no_dead_letter() {
     for (kind, expected) in table {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
-        let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead")).await;
+        let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead").sink_check(works)).await;
         let mut sink = sink(&PutService::new(move |_, _| Outcome::Refused(kind)), to());
         assert_eq!(cause(&sink.send(onwards(next(&mut subscription).await)).await.unwrap_err()), expected);
         assert_eq!((next(&mut subscription).await.attempt(), harness.kinesis.written().len()), (2, 0));

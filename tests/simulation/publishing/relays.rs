@@ -15,7 +15,7 @@ use crate::{
     Acker, Delivery, DeliveryStreamExt, FailureKind, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     Outgoing, PublishSink, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, millis, name, reliable, seconds},
+        harness::{CapturedLogs, Harness, horizon, millis, name, reliable, seconds, works},
         put_service::{Outcome, PutService},
         script::{Fault, Rule},
     },
@@ -306,14 +306,13 @@ async fn a_key_continues_once_its_failed_record_is_a_dead_letter() {
                 if entries[0].data == "3" { Outcome::Refused(FailureKind::Denied) } else { Outcome::Stored }
             },
         );
-    let stream = horizon().stop_at_tip().max_attempts(4).dead_letter("dead");
+    let stream = horizon().stop_at_tip().max_attempts(4).dead_letter("dead").sink_check(works);
     let mut subscription = harness.instance("me").subscribe(stream).await;
     let mut sink = sink(&target, to());
     while let Some(delivery) = timeout(LONG, subscription.try_next()).await.unwrap().unwrap() {
         _ = sink.feed(outputs(delivery, 1, 1).remove(0)).await;
     }
-    // No later record of the key can show that the target works, so an earlier one is sent again (B3).
-    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 3 2 3 4 5 6 7 8 9");
+    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 4 5 6 7 8 9");
     assert!(subscription.close().await.is_complete());
 }
 

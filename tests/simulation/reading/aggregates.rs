@@ -12,7 +12,7 @@ use crate::{
     lease::{LeaseKey, Take, Write},
     position::Checkpoint,
     simulation::model::harness::{
-        CapturedLogs, Harness, error, horizon, latest, names, next, reliable, seconds, take, within,
+        CapturedLogs, Harness, error, horizon, latest, names, next, reliable, seconds, take, within, works,
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
 };
@@ -45,7 +45,7 @@ async fn a_refused_aggregate_holds_the_checkpoint_until_a_start_reads_its_user_r
     harness.kinesis.put_data("a", aggregated(&["x", "y", "z"]));
     harness.kinesis.put("a", 1);
     let (logs, refusing) = (CapturedLogs::new(), reliable().refuse_aggregates().remember_acks());
-    for stream in [refusing.clone(), refusing.clone().dead_letter("dead"), refusing] {
+    for stream in [refusing.clone(), refusing.clone().dead_letter("dead").sink_check(works), refusing] {
         let mut subscription = harness.instance("me").subscribe(stream).await;
         let mut errors = Vec::new();
         while let Ok(item) = timeout(seconds(5), subscription.next()).await {
@@ -214,7 +214,7 @@ async fn an_aggregated_record_that_lacks_a_key_becomes_a_dead_letter() {
     let faulty = seal(b"\x0a\x01k\x1a\x05\x08\x00\x1a\x01x\x1a\x05\x08\x01\x1a\x01y");
     harness.kinesis.put_data("a", faulty.clone());
     harness.kinesis.put_data("a", aggregated(&["0"]));
-    let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead")).await;
+    let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead").sink_check(works)).await;
     let behind = next(&mut subscription).await;
     assert_eq!(behind.extended_sequence_number().to_string(), "a1");
     behind.ack();

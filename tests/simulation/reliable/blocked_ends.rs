@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{Sink, run};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition,
-    simulation::model::harness::{Harness, reliable, seconds},
+    simulation::model::harness::{Harness, reliable, seconds, works},
 };
 
 const QUARTER_HOUR: Duration = Duration::from_mins(15);
@@ -30,7 +30,7 @@ fn split_after_bad_records() -> (Harness, Sink) {
 #[tokio::test(start_paused = true)]
 async fn bad_records_at_the_end_of_a_parent_do_not_block_its_children() {
     let (harness, sink) = split_after_bad_records();
-    run(&harness.instance("me"), reliable().dead_letter("dead"), &sink, seconds(300)).await.unwrap();
+    run(&harness.instance("me"), reliable().dead_letter("dead").sink_check(works), &sink, seconds(300)).await.unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (380, 20));
 }
 
@@ -40,7 +40,7 @@ async fn bad_records_at_the_end_of_a_parent_do_not_block_its_children() {
 async fn that_holds_for_the_steps_of_the_library_too() {
     for step in ["handle", "a hung tenant", "map_retrying", "process"] {
         let (harness, sink) = split_after_bad_records();
-        let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
+        let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead").sink_check(works)).await;
         let records = subscription.close_on(sleep(QUARTER_HOUR));
         let write = async |record: &Delivery| sink.write(record);
         let hang_or_write = async |record: &Delivery| {
@@ -72,7 +72,8 @@ async fn bad_records_do_not_keep_a_job_from_ending() {
     for stream in [reliable(), reliable().max_in_flight(12)] {
         let (harness, sink) = (Harness::new(&["a"]), refusing_from(70));
         harness.kinesis.put("a", 100);
-        let records = harness.instance("me").subscribe(stream.dead_letter("dead").stop_at_tip()).await;
+        let records =
+            harness.instance("me").subscribe(stream.dead_letter("dead").sink_check(works).stop_at_tip()).await;
         let result = timeout(QUARTER_HOUR, records.handle(8, async |record| sink.write(record))).await;
         result.expect("the job ends").unwrap();
         assert_eq!((sink.len(), harness.kinesis.written().len()), (70, 30));
@@ -86,7 +87,7 @@ async fn a_quiet_open_shard_keeps_waiting() {
     for stops_in_an_hour in [false, true] {
         let (harness, sink) = (Harness::new(&["a"]), refusing_from(10));
         harness.kinesis.put("a", 30);
-        let mut stream = reliable().dead_letter("dead");
+        let mut stream = reliable().dead_letter("dead").sink_check(works);
         if stops_in_an_hour {
             stream = stream.stop_at(KinesisPosition::timestamp(harness.kinesis.millis() + 3_600_000));
         }
@@ -102,7 +103,7 @@ async fn a_quiet_open_shard_keeps_waiting() {
 #[tokio::test(start_paused = true)]
 async fn a_declared_outage_keeps_waiting() {
     let (harness, sink) = split_after_bad_records();
-    let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
+    let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead").sink_check(works)).await;
     let write = async |record: &Delivery| sink.write(record).map_err(HandlerError::unavailable);
     subscription.close_on(sleep(QUARTER_HOUR)).handle(8, write).await.unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (180, 0));
@@ -124,6 +125,9 @@ async fn a_long_outage_with_steady_traffic_makes_no_dead_letter_although_a_shard
         }
     };
     let me = harness.instance("me");
-    join(run(&me, reliable().dead_letter("dead"), &sink, QUARTER_HOUR + seconds(60)), produce).await.0.unwrap();
+    join(run(&me, reliable().dead_letter("dead").sink_check(works), &sink, QUARTER_HOUR + seconds(60)), produce)
+        .await
+        .0
+        .unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (920, 0));
 }

@@ -7,7 +7,7 @@ use super::{Sink, run};
 use crate::{
     ErrorClass, FailureKind, FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::model::{
-        harness::{Harness, error, latest, millis, name, names, next, reliable, seconds, within},
+        harness::{Harness, down_during, error, latest, millis, name, names, next, reliable, seconds, within, works},
         script::Rule,
         scripted_service::ServiceOp,
         scripted_table::TableOp,
@@ -89,7 +89,8 @@ async fn a_sink_that_is_down_for_a_minute_makes_no_dead_letter() {
     harness.kinesis.put("a", 1_707);
     let back_at = Instant::now() + seconds(60);
     let sink = Sink::refusing(move |_| Instant::now() < back_at);
-    run(&harness.instance("me"), reliable().dead_letter("dead"), &sink, seconds(120)).await.unwrap();
+    let stream = reliable().dead_letter("dead").sink_check(down_during(0..60_000));
+    run(&harness.instance("me"), stream, &sink, seconds(120)).await.unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (1_707, 0));
 }
 
@@ -104,18 +105,18 @@ async fn with_dead_letters_a_bad_record_gets_five_attempts() {
         }
     };
     let me = harness.instance("me");
-    join(run(&me, reliable().dead_letter("dead"), &sink, seconds(70)), produce).await.0.unwrap();
+    join(run(&me, reliable().dead_letter("dead").sink_check(works), &sink, seconds(70)), produce).await.0.unwrap();
     let letters = harness.kinesis.written().into_iter();
     let letters = letters.map(|letter| crate::DeadLetter::parse(&letter.key, letter.data).unwrap());
     assert_eq!((sink.len(), letters.map(|letter| letter.attempts()).collect()), (59, vec![5]));
 }
 
-// L12, B3: the price of inferring outages, which the manual states.
+// L12, B3: the price of the pause after ten failures.
 #[tokio::test(start_paused = true)]
 async fn a_good_record_behind_500_poison_records_is_less_than_a_minute_late() {
     let (harness, sink) = (Harness::new(&["a"]), Sink::refusing(|record| record != "a500"));
     harness.kinesis.put("a", 501);
-    let mut records = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
+    let mut records = harness.instance("me").subscribe(reliable().dead_letter("dead").sink_check(works)).await;
     while sink.len() == 0 {
         sink.write_and_settle(next(&mut records).await);
     }

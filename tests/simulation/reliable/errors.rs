@@ -15,7 +15,7 @@ use super::{Sink, run};
 use crate::{
     Delivery, DeliveryStreamExt, ErrorClass, FailureKind, HandlerError, KinesisError, SinkClaim, Subscription,
     simulation::model::{
-        harness::{CapturedLogs, Harness, error, item, name, names, next, reliable, seconds, within},
+        harness::{CapturedLogs, Harness, error, item, name, names, next, reliable, seconds, within, works},
         script::Rule,
         scripted_service::ServiceOp,
     },
@@ -111,7 +111,9 @@ async fn no_restart_after_an_error_skips_its_record() {
 async fn a_start_with_dead_letters_continues_past_the_record() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 5);
-    for (stream, checkpoint) in [(reliable(), "after a0"), (reliable().dead_letter("dead"), "after a4")] {
+    for (stream, checkpoint) in
+        [(reliable(), "after a0"), (reliable().dead_letter("dead").sink_check(works), "after a4")]
+    {
         let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(60)));
         settle_in_handle(ignore_record_errors(records)).await.unwrap();
         assert_eq!(harness.checkpoint("a").await, checkpoint);
@@ -126,7 +128,7 @@ async fn a_record_whose_dead_letter_is_refused_stays_unsettled() {
     harness.kinesis.put("a", 1);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::PutRecord).always(), FailureKind::Rejected);
-    let mut records = me.subscribe(reliable().dead_letter("dead")).await;
+    let mut records = me.subscribe(reliable().dead_letter("dead").sink_check(works)).await;
     next(&mut records).await.reject("malformed");
     assert!(matches!(error(&mut records).await, KinesisError::AttemptsSpent { source: Some(_), .. }));
     assert!(within(&mut records, seconds(60)).await.is_empty());
@@ -184,7 +186,7 @@ async fn a_job_that_ends_before_a_failed_record_has_exhausted_its_attempts_warns
     for (bad, warnings) in [("a1", 1), ("none", 0)] {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 10);
-        let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead")).await;
+        let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead").sink_check(works)).await;
         let sink = Sink::refusing(move |name| name == bad);
         let handled = subscription.take(5).handle(4, async |record| sink.write(record)).await;
         assert_eq!(handled.is_err(), warnings > 0, "{handled:?}");

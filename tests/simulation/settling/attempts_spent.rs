@@ -4,7 +4,7 @@
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
-use super::make_suspects;
+use super::give_back_first;
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -16,7 +16,9 @@ use crate::{
     engine::dead_letters::dead_letter::DeadLetter,
     error::{KinesisError, service::FailureKind},
     position::KinesisPosition,
-    simulation::model::harness::{CapturedLogs, Harness, Instance, error, horizon, names, next, seconds, take, within},
+    simulation::model::harness::{
+        CapturedLogs, Harness, Instance, error, horizon, names, next, seconds, take, within, works,
+    },
     subscription::{Subscription, descriptor::KinesisStream},
 };
 
@@ -26,7 +28,7 @@ mod keys;
 
 /// The harness's stream, with this many attempts for each record and a dead-letter stream.
 fn with_attempts(attempts: u32) -> KinesisStream {
-    horizon().max_attempts(attempts).dead_letter("dead")
+    horizon().max_attempts(attempts).dead_letter("dead").sink_check(works)
 }
 
 /// The names of the records in the dead-letter stream, with the reasons.
@@ -56,7 +58,7 @@ async fn a_seek_drops_queued_dead_letters_and_the_records_start_at_attempt_one()
     harness.kinesis.put("a", 2);
     let me = with_refused_dead_letters(&harness, "me");
     let mut subscription = me.subscribe(with_attempts(2)).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
     assert!(matches!(error(&mut subscription).await, KinesisError::DeadLetter { .. }));
     subscription.seeker().seek(KinesisPosition::horizon()).await.unwrap();
@@ -100,7 +102,7 @@ async fn dropping_the_subscription_makes_no_dead_letter_of_running_records() {
         Ok(())
     };
     let mut subscription = me.subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 3).await;
+    give_back_first(&mut subscription, 3).await;
     let mut by_key = subscription.buffer_by_key(2, work);
     assert!(timeout(seconds(1), by_key.next()).await.is_err());
     drop(by_key);
@@ -114,19 +116,19 @@ async fn dropping_the_subscription_makes_no_dead_letter_of_running_records() {
 #[tokio::test(start_paused = true)]
 async fn the_warning_about_a_drop_says_what_happens_to_the_record() {
     let table = [
-        (horizon(), true, "will be redelivered"),
-        (with_attempts(3), true, "will be redelivered"),
-        (with_attempts(1), false, "will be redelivered"),
-        (with_attempts(1), true, "becomes a dead letter"),
-        (horizon().max_attempts(1), true, "is reported as an error"),
+        (horizon(), "will be redelivered"),
+        (with_attempts(3), "will be redelivered"),
+        (with_attempts(1), "will be redelivered"),
+        (with_attempts(2), "becomes a dead letter"),
+        (horizon().max_attempts(2), "is reported as an error"),
     ];
-    for (stream, are_suspects, becomes) in table {
+    for (stream, becomes) in table {
         let logged = CapturedLogs::new();
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 3);
         let mut subscription = harness.instance("me").subscribe(stream).await;
-        if are_suspects {
-            make_suspects(&mut subscription, 2).await;
+        if becomes != "will be redelivered" {
+            take(&mut subscription, 3).await.into_iter().for_each(Delivery::nack);
         }
         drop(take(&mut subscription, 2).await);
         let said = logged.with("dropped without being settled");

@@ -1,12 +1,12 @@
 //! Records that were rejected or used up their attempts (A7, X2): dead letters, and the errors that replace them.
 
-use super::make_suspects;
+use super::give_back_first;
 use crate::simulation::model::{kinesis::Written, scripted_service::ServiceOp};
 
 use crate::{
     engine::dead_letters::dead_letter::DeadLetter,
     monitoring::status::stats::ShardStats,
-    simulation::model::harness::{Harness, Instance, horizon},
+    simulation::model::harness::{Harness, Instance, horizon, works},
     subscription::{Subscription, descriptor::KinesisStream},
 };
 
@@ -20,7 +20,7 @@ mod writing;
 
 /// The harness's stream with a dead-letter stream.
 fn with_dead_letters() -> KinesisStream {
-    horizon().dead_letter("dead")
+    horizon().dead_letter("dead").sink_check(works)
 }
 
 /// Like [`with_dead_letters`], with this many attempts for each record.

@@ -14,7 +14,7 @@ use crate::{
     engine::dead_letters::dead_letter::DeadLetter,
     error::{KinesisError, service::FailureKind},
     simulation::model::{
-        harness::{CapturedLogs, Harness, error, horizon, item, name, names, next, seconds, take, within},
+        harness::{CapturedLogs, Harness, error, horizon, item, name, names, next, seconds, take, within, works},
         kinesis::EPOCH,
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -30,7 +30,7 @@ fn skipping() -> KinesisStream {
 }
 
 fn with_dead_letters() -> KinesisStream {
-    skipping().dead_letter("dead")
+    skipping().dead_letter("dead").sink_check(works)
 }
 
 /// A stream with two old records and two new ones.
@@ -201,9 +201,8 @@ async fn a_record_that_becomes_too_old_in_an_overloaded_map_retrying_has_its_fai
 // A8, A7, A14
 #[tokio::test(start_paused = true)]
 async fn a_record_that_becomes_too_old_before_a_retry_in_map_retrying_has_its_counted_calls_as_attempts() {
-    // The calls start at 0, 20, 120, 620 and 3,120 ms. With five attempts, the fifth call comes after 15 s and is the
-    // last attempt, which does not count while nothing shows that the service works (B3).
-    for case @ (age, max_attempts, expected_calls, attempts) in [(1, 5, 4, 4), (10, 12, 5, 5), (20, 5, 5, 4)] {
+    // The calls start at 0, 20, 120, 620 and 3,120 ms.
+    for case @ (age, max_attempts, expected_calls, attempts) in [(1, 5, 4, 4), (10, 12, 5, 5)] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         let stream = with_dead_letters().max_age(seconds(age)).max_attempts(max_attempts);

@@ -5,7 +5,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Batch, DeadLetter, Delivery, KinesisStream,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, name, next, seconds, take, within},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, name, next, seconds, take, within, works},
     stats::SubscriptionStats,
 };
 
@@ -14,7 +14,7 @@ const ROUNDS: u128 = 12;
 
 /// Dead letters, and therefore five attempts.
 fn with_dead_letters() -> KinesisStream {
-    horizon().dead_letter("dead")
+    horizon().dead_letter("dead").sink_check(works)
 }
 
 /// The name and the attempts of each dead letter.

@@ -146,6 +146,7 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
         };
         let nacked = NackedRecord {
             is_mostly_written: false,
+            unchecked: None,
             history: None,
             record_id,
             shard: "a".into(),

@@ -3,7 +3,7 @@
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
 
-use super::make_suspects;
+use super::give_back_first;
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -16,7 +16,7 @@ use crate::{
     error::{ErrorClass, KinesisError, service::FailureKind},
     position::KinesisPosition,
     simulation::model::harness::{
-        CapturedLogs, Harness, error, horizon, millis, name, names, next, seconds, take, within,
+        CapturedLogs, Harness, error, horizon, millis, name, names, next, seconds, take, within, works,
     },
     subscription::{Subscription, descriptor::KinesisStream},
     types::commit::Commit,
@@ -24,7 +24,7 @@ use crate::{
 
 /// The harness's stream with a dead-letter stream.
 fn with_dead_letters() -> KinesisStream {
-    horizon().dead_letter("dead")
+    horizon().dead_letter("dead").sink_check(works)
 }
 
 /// Each dead letter: its payload, attempts, reason, and whether it was rejected.
@@ -72,7 +72,7 @@ async fn a_record_that_used_up_its_attempts_was_not_rejected() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2);
     let mut subscription = harness.instance("me").subscribe(with_dead_letters().max_attempts(1)).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     next(&mut subscription).await.nack_because("later");
     sleep(seconds(2)).await;
     assert_eq!((dead_letters(&harness), counts(&subscription)), (vec!["a0#1: later, false".into()], (1, 0, 1, 0)));

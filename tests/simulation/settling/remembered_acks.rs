@@ -11,7 +11,8 @@ use crate::{
     KinesisStream, Lease, MemoryLeaseStore, Renewal, SinkClaim, StoreError, Subscription,
     simulation::model::{
         harness::{
-            CapturedLogs, Harness, error, horizon, millis, name, names, next, range, reliable, seconds, take, within,
+            CapturedLogs, Harness, down_during, error, horizon, millis, name, names, next, range, reliable, seconds,
+            take, within, works,
         },
         kinesis::OnTrimmed,
         script::{Fault, Rule},
@@ -296,7 +297,7 @@ async fn a_record_in_an_open_set_or_with_an_open_part_is_unsettled_and_a_dead_le
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 6);
     let instance = harness.instance("old");
-    let mut subscription = instance.subscribe(remembering().dead_letter("dead")).await;
+    let mut subscription = instance.subscribe(remembering().dead_letter("dead").sink_check(works)).await;
     let _held = next(&mut subscription).await;
     next(&mut subscription).await.reject("malformed");
     let mut parts = next(&mut subscription).await.split(|_| [1, 2]);
@@ -367,7 +368,7 @@ async fn a_long_run_that_is_passed_over_leaves_room_and_moves_the_checkpoint_bef
 }
 
 fn guarded() -> KinesisStream {
-    remembering().max_attempts(5).dead_letter("dead").stop_after_rejections(20)
+    remembering().max_attempts(5).dead_letter("dead").sink_check(works).stop_after_rejections(20)
 }
 
 // A17, B3
@@ -439,7 +440,7 @@ async fn poison_leftovers_do_not_stall_the_later_records_of_their_keys() {
 
 // A17, B2, B3
 #[tokio::test(start_paused = true)]
-async fn a_long_outage_repeats_nothing_if_it_is_declared_or_new_records_probe_it() {
+async fn a_long_outage_repeats_nothing_if_it_is_declared_or_the_check_fails() {
     for is_declared in [true, false] {
         let harness = with_two_gaps().await;
         let records = if is_declared { 0 } else { 5_000 };
@@ -452,7 +453,8 @@ async fn a_long_outage_repeats_nothing_if_it_is_declared_or_new_records_probe_it
             written.update(|written| written + 1);
             Ok(())
         };
-        harness.instance("new").subscribe(guarded().stop_at_tip()).await.handle(32, call).await.unwrap();
+        let stream = guarded().sink_check(down_during(0..if is_declared { 0 } else { 300_000 - harness.millis() }));
+        harness.instance("new").subscribe(stream.stop_at_tip()).await.handle(32, call).await.unwrap();
         assert_eq!(written.get(), 2 + records);
     }
 }

@@ -1,25 +1,28 @@
 //! An outage is not poison (B2, B3), and the lag of the work shows it (B5).
 
-use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+use std::collections::BTreeSet;
 
 use futures::{TryStreamExt, future::join};
 use kinesis_stream_seeds::sampled;
 
 use super::database::{Database, Shape, cases, dead, during, produce};
 use crate::{
-    BatchFailures, Delivery, Health, HealthLimits, KinesisStream,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, seconds, take},
+    Delivery, Health, HealthLimits, KinesisStream,
+    simulation::model::harness::{
+        CapturedLogs, Harness, down_during, horizon, millis, name, next, range, seconds, take, works,
+    },
     stats::Stall,
 };
 
 fn limited(stream: KinesisStream) -> KinesisStream {
-    stream.max_attempts(5).dead_letter("dead")
+    stream.max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 /// Twenty records a second for 90 s, into a database that is down for 60 s of them. Returns the health near its return.
 async fn outage(shape: Shape, stream: KinesisStream, declares: bool) -> (Harness, Database, Health) {
     let harness = Harness::new(&["a"]);
     let database = Database { down: 10_000..70_000, declares, ..Database::taking(5) };
+    let stream = if declares { stream } else { stream.sink_check(down_during(10_000..70_000)) };
     let subscription = harness.instance("me").subscribe(stream).await;
     let stats = subscription.stats_handle();
     let watch = async {
@@ -70,7 +73,7 @@ async fn a_minute_without_the_database_makes_no_dead_letter() {
             let (harness, database, health) = outage(shape, limited(stream).max_attempts(attempts), false).await;
             assert_survived(&harness, &database, shape);
             assert!(
-                matches!(&health, Health::Stalled(Stall::Sink(sink)) if sink.reason == "connection refused"),
+                matches!(&health, Health::Stalled(Stall::Sink(sink)) if sink.reason == "the check has failed: down"),
                 "{health}"
             );
         }
@@ -99,34 +102,29 @@ async fn a_run_of_poison_among_good_records_reaches_the_dead_letters() {
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn where_order_forbids_new_records_and_none_was_acknowledged_poison_waits_and_says_so() {
+async fn poison_at_the_start_of_an_ordered_shard_is_given_up() {
     for (shape, stream) in cases(&[Shape::ByKey, Shape::ByShard, Shape::InOrder]) {
         let harness = Harness::new(&["a"]);
-        let database = Database { poison: BTreeSet::from_iter(range("a", 0..200)), ..Database::taking(5) };
-        produce(&harness, "a", 300, millis(0)).await;
-        let subscription =
-            harness.instance("me").subscribe(limited(stream).retry_backoff(seconds(1)..=seconds(4))).await;
-        let stats = subscription.stats_handle();
-        let script = async {
-            harness.until(200_000).await;
-            let health = stats.snapshot().health().to_string();
-            assert!(health.starts_with("stalled") && health.contains("If the records are bad, reject"), "{health}");
-        };
-        during(database.fill(&harness, subscription, shape, 500), script).await;
-        assert_eq!((dead(&harness).len(), database.log().rows.len()), (0, 0));
+        let database = Database { poison: BTreeSet::from_iter(range("a", 0..12)), ..Database::taking(5) };
+        produce(&harness, "a", 30, millis(0)).await;
+        let subscription = harness.instance("me").subscribe(limited(stream)).await;
+        during(database.fill(&harness, subscription, shape, 500), harness.until(200_000)).await;
+        assert_eq!(dead(&harness), database.poison);
+        database.log().assert_each_once(18);
     }
 }
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn on_an_idle_stream_a_record_keeps_its_last_attempt() {
+async fn on_an_idle_stream_a_record_is_given_up_after_its_attempts() {
     for (shape, stream) in cases(&Shape::ALL) {
         let harness = Harness::new(&["a"]);
         let database = Database { poison: ["a0".into()].into(), ..Database::default() };
         harness.kinesis.put("a", 1);
         let subscription = harness.instance("me").subscribe(limited(stream)).await;
-        during(database.fill(&harness, subscription, shape, 500), harness.until(900_000)).await;
-        assert_eq!(dead(&harness).len(), 0);
+        // The backoffs take 15 s, and a chunk waits 200 ms for each attempt.
+        during(database.fill(&harness, subscription, shape, 500), harness.until(18_000)).await;
+        assert_eq!((dead(&harness).len(), database.log().calls_in(&(0..18_000))), (1, 5), "{shape:?}");
     }
 }
 
@@ -212,7 +210,8 @@ async fn one_record_for_which_the_sink_is_always_unavailable_does_not_stop_the_o
 async fn a_sink_that_returns_for_one_probe_makes_no_dead_letters() {
     let (harness, database) = (Harness::new(&["a"]), Database { down: 0..200_000, ..Database::default() });
     harness.kinesis.put("a", 100);
-    let mut subscription = harness.instance("me").subscribe(limited(horizon())).await;
+    let mut subscription =
+        harness.instance("me").subscribe(limited(horizon()).sink_check(down_during(0..200_000))).await;
     take(&mut subscription, 100).await.into_iter().for_each(Delivery::nack);
     next(&mut subscription).await.ack();
     during(database.fill(&harness, subscription, Shape::Concurrent, 1), harness.until(300_000)).await;
@@ -246,65 +245,5 @@ async fn no_summary_says_that_delivery_is_paused_after_it_has_resumed() {
         let lines = logs.with("the sink is ");
         assert!(lines.iter().any(|line| line.contains(" more)")), "{lines:?}");
         assert!(lines.last().unwrap().contains("available again"), "{lines:?}");
-    }
-}
-
-/// Whether the sink fails for a shard at a time in seconds.
-type Fails = fn(&str, u128) -> bool;
-
-/// The slots of `process`, and the pause after every ten records that are published.
-const LOADS: [(usize, Duration); 4] =
-    [(1, Duration::ZERO), (8, Duration::ZERO), (1, Duration::from_secs(1)), (8, Duration::from_secs(1))];
-
-/// Runs `process` on two shards of 1,000 records each. Returns the lines that recommend `BatchFailures::all`, and how
-/// many records of shard `a` were written.
-async fn advice_for(
-    (slots, pause): (usize, Duration),
-    fails: Fails,
-    answer: fn(&'static str) -> BatchFailures,
-) -> (Vec<String>, u64) {
-    let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
-    let subscription = harness.instance("me").subscribe(horizon()).await;
-    let stats = subscription.stats_handle();
-    let written = subscription.batches(10).unwrap().process(slots, async |batch| {
-        tokio::time::sleep(millis(10)).await;
-        let is_failure = fails(&name(&batch.deliveries()[0])[..1], harness.millis() / 1_000);
-        Ok::<_, Infallible>(if is_failure { answer("no route") } else { BatchFailures::none() })
-    });
-    let traffic = join(produce(&harness, "a", 1_000, pause), produce(&harness, "b", 1_000, pause));
-    during(written, join(traffic, harness.until(120_000))).await;
-    // The tasks end before the captured logs, whose spans they hold.
-    harness.until(150_000).await;
-    (logs.with("`BatchFailures::all`"), stats.snapshot().shards[0].acked)
-}
-
-// B2
-#[tokio::test(start_paused = true)]
-#[ignore = "slow"]
-async fn if_only_one_shard_is_unavailable_one_warning_recommends_an_answer_that_spares_the_others() {
-    let only_b: Fails = |shard, _| shard == "b";
-    for load in LOADS {
-        let (lines, written) = advice_for(load, only_b, BatchFailures::unavailable).await;
-        println!("{load:?}: {written} written");
-        let words = ["WARN", "only one shard", "shard=b", "no route"];
-        assert!(lines.len() == 1 && words.iter().all(|word| lines[0].contains(word)), "{load:?}: {lines:?}");
-        assert_eq!(advice_for(load, only_b, BatchFailures::all).await, (vec![], 1_000));
-    }
-}
-
-// B2
-#[tokio::test(start_paused = true)]
-#[ignore = "slow"]
-async fn an_outage_of_all_shards_or_a_short_one_gets_no_advice_for_one_shard() {
-    let cases: [Fails; 4] = [
-        |_, at| at >= 5,
-        |_, at| (5..60).contains(&at),
-        |_, at| at % 25 >= 5,
-        |shard, at| shard == "b" && (5..8).contains(&at),
-    ];
-    for (row, fails) in cases.into_iter().enumerate() {
-        for load in LOADS {
-            assert_eq!(advice_for(load, fails, BatchFailures::unavailable).await.0, [""; 0], "row {row}, {load:?}");
-        }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::{
-            harness::{Harness, horizon, millis, seconds},
+            harness::{Harness, horizon, millis, seconds, works},
             limit::{Limit, Limiter},
         },
         pipelines::steps::{Item, Items},
@@ -31,12 +31,12 @@ const BUCKET: Limit = Limit::Items { per_second: 200, burst: 200 };
 
 /// The settings of the README's consumer.
 fn readme() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead")
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 /// Settings under which any attempt that counts makes a dead letter.
 fn one_attempt() -> KinesisStream {
-    horizon().max_attempts(1).dead_letter("dead")
+    horizon().max_attempts(1).dead_letter("dead").sink_check(works)
 }
 
 /// A stream with so many shards and records. Each shard has 50 keys.

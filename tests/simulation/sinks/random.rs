@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use futures::future::{join, join3};
+use futures::future::{join, join3, try_join};
 use kinesis_stream_seeds::{ReplayHint, Rng, seeds};
 use tokio::runtime::Builder;
 
 use super::database::{Database, Shape, dead, during, produce};
 use crate::{
     FanOut, StatsHandle,
-    simulation::model::harness::{Harness, horizon, millis, seconds},
+    simulation::model::harness::{Harness, down_during, horizon, millis, seconds},
 };
 
 /// Room for about a hundred records that wait.
@@ -31,9 +31,7 @@ fn database(rng: &mut Rng, shape: Shape) -> Database {
     let (down, hung) = (trouble(70_000), trouble(8_000));
     let declares = rng.one_in(2);
     let has_poison = match shape {
-        Shape::Concurrent | Shape::ByKey | Shape::Halving | Shape::Mapped => true,
-        // In strict order, poison that begins the only shard of an instance looks like an outage.
-        Shape::ByShard | Shape::InOrder => declares,
+        Shape::Concurrent | Shape::ByKey | Shape::Halving | Shape::Mapped | Shape::ByShard | Shape::InOrder => true,
         // Poison takes its whole batch along.
         Shape::Batches | Shape::Chunks | Shape::Whole => false,
     };
@@ -74,7 +72,9 @@ async fn watch(harness: &Harness, stats: StatsHandle) {
 async fn play(mut rng: Rng) {
     let (harness, shape, size) = (Harness::new(&["a", "b"]), *rng.pick(&Shape::ALL), 40 + rng.index(25));
     let database = database(&mut rng, shape);
-    let mut stream = horizon().max_attempts(3).dead_letter("dead").max_buffered_bytes(BOUND);
+    let [is_down, hangs] = [&database.down, &database.hung].map(|time| down_during(time.start.into()..time.end.into()));
+    let check = move || try_join(is_down(), hangs());
+    let mut stream = horizon().max_attempts(3).dead_letter("dead").sink_check(check).max_buffered_bytes(BOUND);
     if rng.one_in(2) {
         stream = stream.fan_out(FanOut::registered("sink"));
     }

@@ -9,7 +9,7 @@ use super::{Scenes, Table, letters, with_letters};
 use crate::{
     DeliveryStreamExt, KinesisError, KinesisStream,
     simulation::{
-        model::harness::{Harness, name, seconds},
+        model::harness::{Harness, name, reliable, seconds},
         pipelines::steps::{Bucket, Item, Items, Transactions, files, index, items, take_out},
         sinks::database::dead,
     },
@@ -46,7 +46,7 @@ impl Step {
             Self::Nacks => take_out(items, is_bad, Item::nack),
             Self::Drops => take_out(items, is_bad, drop),
             Self::Rejects => take_out(items, is_bad, |item| item.reject("bad")),
-            Self::PanicsInSplit => items.split_each(move |name| split(&name)).boxed(),
+            Self::PanicsInSplit => items.split_each(split).boxed(),
         }
     }
 }
@@ -152,4 +152,21 @@ async fn an_unknown_fault_of_every_row_is_an_outage_unless_a_check_passes() {
     let fault = |_| (start.elapsed() < seconds(300)).then_some(FaultKind::Unknown);
     let (result, rows, letters) = insert_with(stream, fault).await;
     assert_eq!((result.is_ok(), rows, letters.len()), (true, 10, 0), "{result:?}");
+}
+
+// B3, Z6
+#[tokio::test(start_paused = true)]
+async fn without_a_check_an_unknown_fault_gives_up_no_record_that_has_none_behind_it() {
+    for stream in [with_letters(), reliable().max_attempts(5)] {
+        let (harness, table, start) = (Harness::new(&["a", "b"]), Transactions::default(), Instant::now());
+        for shard in ["a", "b"] {
+            harness.kinesis.put(shard, 1);
+        }
+        let insert = |_: &Item| -> Result<(), DatabaseFailure> {
+            if start.elapsed() < seconds(60) { Err(FaultKind::Unknown.with_reason("no lookup")) } else { Ok(()) }
+        };
+        let records = harness.instance("me").subscribe(table.resumes(stream.stop_at_tip())).await;
+        Box::pin(table.write(items(records), insert)).await.unwrap();
+        assert_eq!((table.rows().len(), letters(&harness)), (2, 0));
+    }
 }

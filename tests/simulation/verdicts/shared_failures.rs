@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use futures::future::join;
+use futures::{TryStreamExt, future::join};
 use tokio::time::sleep;
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
-    simulation::model::harness::{Harness, millis, seconds},
+    simulation::model::harness::{Harness, millis, next, seconds},
     util::mutex::lock,
 };
 
@@ -155,5 +155,41 @@ async fn records_that_are_mostly_written_are_no_run_of_rejections() {
         let result = records.split_each(|_| Ok::<_, &str>(0..parts)).handle(8, write).await;
         assert_eq!(matches!(result, Err(KinesisError::Invalid { .. })), stops, "{result:?}, {bad} of {parts}");
         assert!(stops || letters(&harness) == 300);
+    }
+}
+
+// A7, A9
+#[tokio::test(start_paused = true)]
+async fn the_last_attempt_of_a_split_record_travels_alone_too() {
+    for parts in [1, 2, 10] {
+        let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| index(record) % 10 == 3));
+        harness.kinesis.put("a", 40);
+        let records = harness.instance("me").subscribe(table.stream().stop_at_tip()).await;
+        let chunks = records.split_each(move |_| Ok::<_, &str>(0..parts)).try_chunks_timeout(500, millis(50));
+        let write = async |batch: Batch<i32>| {
+            match table.write(&batch).await {
+                Ok(()) => batch.ack(),
+                Err(reason) => batch.nack_because(reason),
+            }
+            Ok(())
+        };
+        chunks.map_ok(Batch::from_iter).try_for_each(write).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (36, 4), "{parts} parts");
+    }
+}
+
+// A7
+#[tokio::test(start_paused = true)]
+async fn a_single_attempt_is_not_used_up_by_a_cancellation_but_by_a_second_drop() {
+    for (drops, expected) in [(1, 0), (2, 1)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        let mut records = harness.instance("me").subscribe(Table::new().stream().max_attempts(1)).await;
+        for _ in 0..drops {
+            drop(next(&mut records).await);
+        }
+        sleep(seconds(5)).await;
+        records.close().await;
+        assert_eq!(letters(&harness), expected, "{drops} drops");
     }
 }

@@ -5,14 +5,15 @@
 //! **Only the program says that a failure is an outage,** with `unavailable` or through its [`check`](super::check).
 //! Successes merely end a pause.
 //!
-//! A record is *suspected poison* once the streak in which it first failed is over, or the check has passed since. Such
-//! a record does not count towards a pause again, so a run of poison records pauses only once.
+//! A record is *suspected poison* once the streak in which it first failed is over, or the check has passed since.
+//! Without a check, such a record does not count towards a pause again, because only a success could end that pause.
 
 use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
         redelivery::{NackReason, RetrySettings},
+        settings::Settings,
         timing::{FAILURE_RETENTION, MAX_OUTAGE_BACKOFF, SAME_CALL_WINDOW},
     },
     engine::state::failures::{
@@ -50,6 +51,7 @@ pub(crate) enum AttemptVerdict {
 #[derive(Debug)]
 pub(crate) struct Breaker {
     retries: RetrySettings,
+    patience: Duration,
     seed: u64,
     clock: FailureTick,
     /// One streak for each function that has failed since its last success, the oldest first.
@@ -64,9 +66,19 @@ pub(crate) struct Breaker {
 }
 
 impl Breaker {
-    pub(super) fn new(retries: RetrySettings, seed: u64) -> Self {
+    pub(super) fn new(settings: &Settings, seed: u64) -> Self {
         let (clock, streaks, probes, check, checked_at, recovered_at) = Default::default();
-        Self { retries, seed, clock, streaks, probes, check, checked_at, recovered_at }
+        Self {
+            retries: settings.retries.clone(),
+            patience: settings.patience,
+            seed,
+            clock,
+            streaks,
+            probes,
+            check,
+            checked_at,
+            recovered_at,
+        }
     }
 
     pub(super) fn clock(&self) -> FailureTick {
@@ -90,8 +102,13 @@ impl Breaker {
         let has_failed_in_batch = attempt.is_in_batch || history.is_some_and(|earlier| earlier.has_failed_in_batch);
         let history = *history.insert(FailureHistory { function, first_failure, has_failed_in_batch });
         let index = self.streak_index(function, now);
-        let culprit = if self.is_suspected_poison(history) { Culprit::Known } else { attempt.culprit };
+        // A record that has panicked before says nothing about the process (A15).
+        let counts_again = answer.is_some() && attempt.symptom == FailureSymptom::Error;
+        let culprit = if !counts_again && self.is_suspected_poison(history) { Culprit::Known } else { attempt.culprit };
         let streak = &mut self.streaks[index];
+        if first_failure == tick && culprit != Culprit::Known {
+            streak.count_new_record(now);
+        }
         if streak.record(attempt.symptom, culprit, reason, now) || is_down {
             streak.open(tick, now);
         }
@@ -128,6 +145,7 @@ impl Breaker {
         let has_passed = result.is_ok();
         self.check.finish(call, result, now);
         if !has_passed {
+            self.streaks.iter_mut().for_each(FunctionFailureStreak::on_check_failed);
             return None;
         }
         let lasted = self.end_check_outage(now);
@@ -216,10 +234,14 @@ impl Breaker {
         self.streaks.iter().any(|streak| streak.panics_for_every_record(now))
     }
 
-    /// Returns which records the stream may deliver now: all while the breaker is closed, and otherwise only probes.
-    /// Starts the next probe if it is due.
+    /// Returns which records the stream may deliver now: only probes while the breaker is open, and no retries while a
+    /// streak holds them back. Starts the next probe if it is due.
     pub(super) fn delivery_filter(&mut self, max_probe: usize, now: Instant) -> DeliveryFilter {
-        self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(max_probe, now))
+        let filter = self.probes.as_mut().map_or(DeliveryFilter::ALL, |probes| probes.delivery_filter(max_probe, now));
+        let held_until = self.streaks.iter().filter_map(|streak| streak.holds_retries_until(self.patience)).max();
+        held_until
+            .filter(|until| now < *until && self.retries.sink_check.is_some() && self.check.outage.is_none())
+            .map_or(filter, |until| filter.only_new_until(until))
     }
 
     pub(crate) fn on_probe_delivered(&mut self) {
@@ -236,7 +258,8 @@ impl Breaker {
     pub(crate) fn sink_failure(&self, has_unsettled: bool, now: Instant) -> Option<SinkFailure> {
         if let Some(outage) = &self.check.outage {
             let reason = format!("the check has failed: {}", outage.reason.redacted());
-            return Some(SinkFailure { reason, lasted: now - outage.since, is_paused: true, outage: self.outage() });
+            let (lasted, is_paused) = (now - outage.since, self.is_open());
+            return Some(SinkFailure { reason, lasted, is_paused, outage: self.outage() });
         }
         let has_check = self.retries.sink_check.is_some();
         let failures = self.streaks.iter().filter_map(|streak| streak.sink_failure(has_unsettled, has_check, now));
@@ -265,6 +288,10 @@ mod tests {
     };
     const DECLARED: FailedAttempt = FailedAttempt { symptom: FailureSymptom::Unavailable, ..NACK };
 
+    fn breaker(retries: RetrySettings) -> Breaker {
+        Breaker::new(&Settings { retries, ..Settings::default() }, 1)
+    }
+
     /// Reports the failure of a record that has not failed before.
     fn fail_new(breaker: &mut Breaker, attempt: FailedAttempt, now: Instant) -> AttemptVerdict {
         let culprit = Culprit::Record(RecordKey { shard: 1, record_id: RecordId::new(1, breaker.clock.0) });
@@ -279,7 +306,7 @@ mod tests {
     /// is paused.
     fn play(events: &str) -> (String, bool) {
         let sink_check = Some(SinkCheck::new(async || anyhow::Ok(())));
-        let mut breaker = Breaker::new(RetrySettings { sink_check, ..RetrySettings::default() }, 1);
+        let mut breaker = breaker(RetrySettings { sink_check, ..RetrySettings::default() });
         let (mut now, mut call, mut verdicts) = (Instant::now(), None, Vec::new());
         for event in events.chars() {
             let start_tick = breaker.clock();
@@ -330,9 +357,30 @@ mod tests {
             ("f(t+", "C", true),
             ("t(+t", "", true),
             ("p(+f", "e", true),
+            ("p(-(+", "", false),
         ];
         for (events, verdicts, is_paused) in table {
             assert_eq!(play(events), (verdicts.to_owned(), is_paused), "{events}");
+        }
+    }
+
+    // B3
+    #[test]
+    fn retries_wait_while_new_records_keep_failing_but_not_for_ever() {
+        // The new records that fail in each second, for so many seconds; a time in seconds; whether retries go out.
+        for row @ (each, seconds, at, allows) in
+            [(9, 1, 1, true), (10, 1, 3, false), (10, 1, 4, true), (1, 100, 101, false), (1, 120, 121, true)]
+        {
+            let sink_check = Some(SinkCheck::new(async || anyhow::Ok(())));
+            let mut breaker = breaker(RetrySettings { sink_check, ..RetrySettings::default() });
+            let start = Instant::now();
+            for now in (0..seconds).map(|second| start + Duration::from_secs(second)) {
+                (0..each).for_each(|_| drop(fail_new(&mut breaker, NACK, now)));
+                let call = breaker.start_check(now).unwrap();
+                breaker.on_checked(&call, Ok(()), now);
+            }
+            let filter = breaker.delivery_filter(1, start + Duration::from_secs(at));
+            assert_eq!((filter.allows_new, filter.allows_redeliveries), (true, allows), "{row:?}");
         }
     }
 
@@ -340,7 +388,7 @@ mod tests {
     #[test]
     fn without_a_check_a_pause_exempts_only_unlimited_attempts() {
         for (max_attempts, before, counts) in [(None, 8, true), (None, 9, false), (Some(5), 9, true)] {
-            let mut breaker = Breaker::new(RetrySettings { max_attempts, ..RetrySettings::default() }, 1);
+            let mut breaker = breaker(RetrySettings { max_attempts, ..RetrySettings::default() });
             let verdicts = (0..=before).map(|_| fail_new(&mut breaker, NACK, Instant::now()));
             assert_eq!(matches!(verdicts.last(), Some(AttemptVerdict::Counts)), counts, "{max_attempts:?}, {before}");
         }
@@ -349,7 +397,7 @@ mod tests {
     // B2
     #[test]
     fn the_breaker_closes_once_each_function_that_is_down_has_succeeded_or_is_gone() {
-        let (mut breaker, start) = (Breaker::new(RetrySettings::default(), 1), Instant::now());
+        let (mut breaker, start) = (breaker(RetrySettings::default()), Instant::now());
         let [lookup, write] = [(); 2].map(|()| UserFunction::Step(StepId::unique()));
         for function in [lookup, write] {
             breaker.on_failure(FailedAttempt { function, ..DECLARED }, &mut None, &NackReason::Nacked, start);

@@ -51,7 +51,7 @@ impl SharedBreaker {
     /// times.
     pub(crate) fn new(settings: &Settings, owner: &str, stream: &str) -> Self {
         let seed = BuildHasherDefault::<DefaultHasher>::new().hash_one((owner, stream));
-        let breaker = Breaker::new(settings.retries.clone(), seed);
+        let breaker = Breaker::new(settings, seed);
         Self {
             awaits_success: AtomicBool::new(false),
             clock: AtomicU64::new(0),

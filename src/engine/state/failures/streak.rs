@@ -1,12 +1,12 @@
 //! Tracks the failures of one function between two of its successes, and decides whether they indicate an outage (B2,
 //! B3, A15). The logic is pure: callers pass the time in.
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::{
     config::{
         redelivery::NackReason,
-        timing::{FAILURE_RETENTION, PANIC_GRACE_PERIOD, SAME_CALL_WINDOW},
+        timing::{FAILURE_RETENTION, MAX_OUTAGE_BACKOFF, PANIC_GRACE_PERIOD, SAME_CALL_WINDOW},
     },
     engine::state::{
         failures::successes::{FailureTick, UserFunction},
@@ -51,7 +51,9 @@ pub(super) struct FunctionFailureStreak {
     /// What has failed since the last pause, up to [`MIN_OUTAGE_RECORDS`], and the records of failed sets.
     failed: Vec<Culprit>,
     records_in_sets: usize,
-    has_many_records: bool,
+    /// How many records or parts have failed for the first time, and when the last one has.
+    new_records: usize,
+    new_record_failed_at: Instant,
     /// The records that have panicked. `broken_at` is when they reached [`MIN_OUTAGE_RECORDS`].
     panicked: Vec<Culprit>,
     broken_at: Option<Instant>,
@@ -84,7 +86,8 @@ impl FunctionFailureStreak {
             since: now,
             failed: Vec::new(),
             records_in_sets: 0,
-            has_many_records: false,
+            new_records: 0,
+            new_record_failed_at: now,
             panicked: Vec::new(),
             broken_at: None,
             failed_at: now,
@@ -115,9 +118,12 @@ impl FunctionFailureStreak {
         }
         // One failed write is no sign of an outage, however large it is, and probes would be written as tiny files.
         let in_sets = if self.spans_several_calls() { self.records_in_sets } else { 0 };
-        let has_many_records = add_distinct(&mut self.failed, culprit) + in_sets >= MIN_OUTAGE_RECORDS;
-        self.has_many_records |= has_many_records;
-        has_many_records || self.may_be_broken()
+        add_distinct(&mut self.failed, culprit) + in_sets >= MIN_OUTAGE_RECORDS || self.may_be_broken()
+    }
+
+    pub(super) fn count_new_record(&mut self, now: Instant) {
+        self.new_records += 1;
+        self.new_record_failed_at = now;
     }
 
     pub(super) fn open(&mut self, tick: FailureTick, now: Instant) {
@@ -133,6 +139,18 @@ impl FunctionFailureStreak {
             self.records_in_sets = 0;
             self.is_declared = false;
         }
+    }
+
+    /// Forgets the panics, since an `unwrap` in an outage is no sign of a broken process.
+    pub(super) fn on_check_failed(&mut self) {
+        (self.panicked, self.broken_at) = Default::default();
+    }
+
+    /// Returns until when retries wait, because every new record fails although the check passes. If the cause is a
+    /// limit on the rate, which no check sees, retries would use up the attempts of good records.
+    pub(super) fn holds_retries_until(&self, patience: Duration) -> Option<Instant> {
+        (self.new_records >= MIN_OUTAGE_RECORDS && !self.is_declared)
+            .then(|| (self.new_record_failed_at + MAX_OUTAGE_BACKOFF).min(self.since + patience))
     }
 
     fn spans_several_calls(&self) -> bool {
@@ -181,7 +199,7 @@ impl FunctionFailureStreak {
             return None;
         }
         let is_paused = self.is_open();
-        let fails_every_record = self.has_many_records && self.spans_several_calls();
+        let fails_every_record = self.new_records >= MIN_OUTAGE_RECORDS && self.spans_several_calls();
         (is_paused || fails_every_record).then(|| SinkFailure {
             reason: self.reason.redacted(),
             lasted: now - self.since,
@@ -193,8 +211,6 @@ impl FunctionFailureStreak {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Duration;
-
     use super::*;
     use crate::engine::state::progress::{stage::StepId, tracker::RecordId};
 

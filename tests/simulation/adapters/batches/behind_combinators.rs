@@ -13,7 +13,7 @@ use crate::{
     adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     delivery::{Delivery, TryMapError},
     error::{ErrorClass, KinesisError, service::FailureKind},
-    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, names, range, seconds},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, names, range, seconds, works},
     types::commit::Commit,
 };
 
@@ -128,7 +128,7 @@ async fn a_batch_is_decoded_and_what_cannot_be_decoded_is_settled_apart() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 4);
     let me = harness.instance("me");
-    let mut batches = me.subscribe(horizon().dead_letter("dead")).await.batches(4).unwrap();
+    let mut batches = me.subscribe(horizon().dead_letter("dead").sink_check(works)).await.batches(4).unwrap();
     let batch = batches.next().await.unwrap().unwrap();
     let (odd, even) = batch.try_map(|name| match name[1] {
         digit @ (b'1' | b'3') => Ok(digit - b'0'),

@@ -30,8 +30,9 @@ async fn a_record_that_fails_holds_its_shard_until_it_is_given_up() {
         "a1-a1 at 0",
         "a1-a1 at 1000",
         "a1-a1 at 3000",
-        "a2-a2 at 3000",
-        "a3-a5 at 3000",
+        // The check has answered meanwhile.
+        "a2-a2 at 3050",
+        "a3-a5 at 3050",
     ];
     assert_eq!(calls.take(), expected);
     assert_eq!((dead(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1#3: poison".into()], "after a5"));

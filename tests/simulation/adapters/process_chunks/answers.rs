@@ -13,7 +13,7 @@ use super::{Answer, Table, all_except, backlog, dead_letters, looked_up, sorted,
 use crate::{
     Batch, BatchFailures, HandlerError, KinesisStream, SinkPosition, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
+        model::harness::{CapturedLogs, Harness, down_during, horizon, millis, range, reliable, seconds, works},
         pipelines::steps::{index, items, look_up, parts, run_for, split, to_end},
         sinks::database::during,
     },
@@ -22,13 +22,13 @@ use crate::{
 const BAD: [&str; 5] = ["a0", "a201", "b77", "c78", "d399"];
 
 fn with_dead_letters() -> KinesisStream {
-    reliable().dead_letter("dead")
+    reliable().dead_letter("dead").sink_check(works)
 }
 
 // A8, B17
 #[tokio::test(start_paused = true)]
 async fn exactly_the_bad_rows_become_dead_letters_and_no_good_row_uses_an_attempt() {
-    for stream in [with_dead_letters(), horizon().max_attempts(1).dead_letter("dead")] {
+    for stream in [with_dead_letters(), horizon().max_attempts(1).dead_letter("dead").sink_check(works)] {
         let harness = backlog(400);
         let table = Table::new(|rows| Answer::unless_any(&BAD, rows));
         to_end(table.write(looked_up(subscribe(&harness, stream.stop_at_tip()).await), None)).await.unwrap();
@@ -99,14 +99,16 @@ async fn named_rows_are_retried_or_rejected_and_the_others_are_acknowledged() {
 #[ignore = "slow"]
 async fn an_outage_makes_no_dead_letter() {
     let unavailable: fn() -> Answer = || Answer::of(HandlerError::unavailable("connection refused"));
-    // The answer during the outage, the settings, and the most calls in its five minutes.
+    // The answer during the outage, whether the check sees it, the attempts, and the most calls in its five minutes.
     let cases = [
-        (unavailable, horizon().max_attempts(1).dead_letter("dead"), 200),
-        (|| Answer::error("connection refused"), with_dead_letters(), 3_200),
-        (|| Answer::Hang, with_dead_letters(), 70),
+        (unavailable, false, 1, 200),
+        (|| Answer::error("connection refused"), true, 5, 3_200),
+        (|| Answer::Hang, true, 5, 70),
     ];
-    for (failure, stream, most_calls) in cases {
+    for (failure, is_checked, attempts, most_calls) in cases {
         let harness = backlog(400);
+        let check = down_during(if is_checked { 100..300_000 } else { 0..0 });
+        let stream = with_dead_letters().max_attempts(attempts).sink_check(check);
         let failed_calls = Cell::new(0);
         let table = Table::new(|_| {
             if !(100..300_000).contains(&harness.millis()) {
@@ -137,7 +139,7 @@ async fn merged_subscriptions_both_recover_from_an_outage_and_find_their_bad_row
     let rows = stream::select(items(subscribe(&first, stream.clone()).await), items(subscribe(&second, stream).await));
     to_end(table.write(rows.boxed(), None)).await.unwrap();
     assert_eq!([dead_letters(&first), dead_letters(&second)], [["a7"], ["b9"]]);
-    assert_eq!((table.rows.borrow().len(), table.repeats(), table.probes.get()), (658, 0, 2));
+    assert_eq!((table.rows.borrow().len(), table.repeats(), table.probes.get()), (658, 0, 0));
 }
 
 // B13, B17
@@ -158,7 +160,7 @@ async fn an_overloaded_sink_is_used_up_to_its_limit_and_no_attempt_is_used() {
             bucket.set((tokens - cost, Instant::now()));
             Answer::Write
         });
-        let stream = horizon().max_attempts(1).dead_letter("dead");
+        let stream = horizon().max_attempts(1).dead_letter("dead").sink_check(works);
         run_for(90, table.write(looked_up(subscribe(&harness, stream).await), None)).await;
         let rows_at_the_limit = if row_cost == 0.0 { 90 * 100 } else { 90 * 40 };
         let percent = 100 * table.rows.borrow().len() / rows_at_the_limit;
@@ -186,7 +188,7 @@ async fn a_blocking_write_that_outlasts_its_timeout_acknowledges_nothing_and_use
     harness.kinesis.put("a", 10);
     let table = Table::new(|_| Answer::Write);
     let is_first = Cell::new(true);
-    let stream = horizon().ack_on_drop().max_attempts(1).dead_letter("dead").stop_at_tip();
+    let stream = horizon().ack_on_drop().max_attempts(1).dead_letter("dead").sink_check(works).stop_at_tip();
     let chunks = items(subscribe(&harness, stream).await).try_chunks_timeout(100, millis(50));
     let written = chunks.process_chunks(async |rows: Arc<Batch<String>>| {
         if !is_first.replace(false) {

@@ -9,7 +9,7 @@ use super::{Answer, Table, all_except, backlog, dead_letters, looked_up, subscri
 use crate::{
     ErrorClass, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, reliable, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, reliable, seconds, works},
         pipelines::steps::{Items, index, items, look_up, run_for, take_out, to_end},
     },
 };
@@ -38,7 +38,8 @@ async fn after_take_until_a_sink_that_writes_nothing_is_given_up() {
         for call_timeout in [None, Some(seconds(5))] {
             let harness = backlog(1_000);
             let table = Table::new(|_| failure());
-            let rows = items(subscribe(&harness, reliable().dead_letter("dead")).await).take_until(sleep(seconds(1)));
+            let rows = items(subscribe(&harness, reliable().dead_letter("dead").sink_check(works)).await)
+                .take_until(sleep(seconds(1)));
             to_end(table.write(rows.boxed(), call_timeout)).await.unwrap();
             assert!(harness.millis() <= 21_000, "{} ms", harness.millis());
             assert_eq!(dead_letters(&harness), [""; 0]);
@@ -57,7 +58,8 @@ async fn a_stop_waits_out_no_pause() {
     for failure in failures {
         let harness = backlog(1_000);
         let table = Table::new(|_| failure());
-        let subscription = subscribe(&harness, reliable().dead_letter("dead")).await.close_on(sleep(seconds(5)));
+        let subscription =
+            subscribe(&harness, reliable().dead_letter("dead").sink_check(works)).await.close_on(sleep(seconds(5)));
         to_end(table.write(looked_up(subscription), None)).await.unwrap();
         assert!(harness.millis() <= 5_500, "{} ms", harness.millis());
         assert_eq!(dead_letters(&harness), [""; 0]);
@@ -72,7 +74,7 @@ async fn a_restart_in_a_backlog_repeats_nothing_and_keeps_its_dead_letters() {
         let is_bad = rows.payloads().any(|row| row.ends_with("50"));
         if is_bad { Answer::of(HandlerError::reject("malformed")) } else { Answer::Write }
     });
-    let stream = reliable().dead_letter("dead");
+    let stream = reliable().dead_letter("dead").sink_check(works);
     let subscription = subscribe(&harness, stream.clone()).await.close_on(sleep(millis(700)));
     let closer = subscription.closer();
     to_end(table.write(looked_up(subscription), None)).await.unwrap();

@@ -14,7 +14,7 @@ use super::{Answer, dead_letters, subscribe};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, TryChunkStreamExt,
     simulation::{
-        model::harness::{Harness, millis, reliable, seconds},
+        model::harness::{Harness, millis, reliable, seconds, works},
         pipelines::steps::{Item, index, items, look_up},
         sinks::database::during,
     },
@@ -103,7 +103,7 @@ impl Load {
             (accepted..rows.len()).for_each(|row| failures.overloaded(row, "too many rows"));
             Ok(failures)
         };
-        let stream = reliable().dead_letter("dead").max_in_flight(10_000.max(2 * self.chunk_size));
+        let stream = reliable().dead_letter("dead").sink_check(works).max_in_flight(10_000.max(2 * self.chunk_size));
         let mut rows = look_up(items(subscribe(&harness, stream).await), 64, |_| Duration::ZERO);
         if self.is_resequenced {
             rows = Box::pin(rows.resequence());

@@ -9,7 +9,7 @@ use crate::{
     lease::MemoryLeaseStore,
     position::KinesisPosition,
     simulation::model::{
-        harness::{Harness, error, horizon, names, next, range, seconds, take, within},
+        harness::{Harness, error, horizon, names, next, range, seconds, take, within, works},
         kinesis::OnTrimmed,
     },
     subscription::descriptor::KinesisStream,
@@ -164,7 +164,8 @@ async fn idle(settle: impl FnOnce(&Sink, Delivery)) -> (Harness, Sink) {
     let (harness, sink) = (Harness::new(&["a"]), Sink::default());
     harness.kinesis.keeps(DAY, OnTrimmed::Reject);
     harness.kinesis.put("a", 2);
-    let mut subscription = harness.instance("me").subscribe(sink.resumes(horizon().dead_letter("dead"))).await;
+    let mut subscription =
+        harness.instance("me").subscribe(sink.resumes(horizon().dead_letter("dead").sink_check(works))).await;
     write(&sink, &mut subscription, 1).await.into_iter().for_each(Delivery::ack);
     settle(&sink, next(&mut subscription).await);
     sleep(seconds(200)).await;

@@ -93,9 +93,9 @@ impl Oracle {
     pub(crate) fn dropped(&mut self, record: &RecordRef, epoch: u64) {
         let is_first = self.open_record(record, epoch).is_some_and(|open| open.deliveries == 1);
         if is_first && self.max_attempts == Some(1) {
-            self.postponed(record, epoch)
+            self.postponed(record, epoch);
         } else {
-            self.failed(record, epoch)
+            self.failed(record, epoch);
         }
     }
 

@@ -97,8 +97,8 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             drop(tokio::spawn(write_sets(world, at, period, parts)));
             tee(flow, move |part| sender.unbounded_send(part).unwrap())
         }
-        Step::Channel(size) => {
-            let (sender, receiver) = mpsc::channel(size);
+        Step::Channel(capacity) => {
+            let (sender, receiver) = mpsc::channel(capacity);
             drop(tokio::spawn(in_lockstep(world.plan.uses_blocking_pool(), flow.map(Ok).forward(sender).boxed())));
             receiver.boxed()
         }

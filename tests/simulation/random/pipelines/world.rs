@@ -303,7 +303,9 @@ impl World {
                 Ok(())
             };
             self.unless_timed_out(items, self.call(shards(&sent), insert)).await?;
-            sent.into_iter().for_each(|item| self.cache(item));
+            for item in sent {
+                self.cache(item);
+            }
         }
         if !skipped.is_empty() {
             self.oracle().written(place, &skipped);

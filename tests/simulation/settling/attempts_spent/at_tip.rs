@@ -2,7 +2,7 @@
 
 use tokio::time::sleep;
 
-use super::{dead_letters, make_suspects, with_attempts, with_refused_dead_letters};
+use super::{dead_letters, give_back_first, with_attempts, with_refused_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -43,7 +43,7 @@ async fn at_the_tip_the_stream_ends_once_every_dead_letter_is_written() {
     me.service.fail(Rule::on(ServiceOp::PutRecord).times(2), FailureKind::Throttled);
     me.service.script.plan(Rule::on(ServiceOp::PutRecord), Fault::Delay(seconds(5)));
     let mut subscription = me.subscribe(with_attempts(1).stop_at_tip()).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
     assert_eq!(to_the_end(&mut subscription).await, ["no dead letter", "no dead letter"]);
     assert_eq!((harness.millis() / 1_000, dead_letters(&harness)), (9, vec!["a0: given back".to_owned()]));
@@ -62,7 +62,7 @@ async fn at_the_tip_the_stream_ends_after_the_errors_that_carry_spent_records() 
         me.service.script.plan(Rule::on(ServiceOp::PutRecord).always(), refusal);
         let mut subscription = me.subscribe(stream.stop_at_tip()).await;
         next(&mut subscription).await.ack();
-        make_suspects(&mut subscription, 1).await;
+        give_back_first(&mut subscription, 1).await;
         next(&mut subscription).await.nack();
         assert_eq!(to_the_end(&mut subscription).await, ["a1 is spent"]);
         let report = subscription.close().await;

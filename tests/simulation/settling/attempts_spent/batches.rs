@@ -3,7 +3,7 @@
 use futures::StreamExt;
 use tokio::time::{Duration, sleep, timeout};
 
-use super::{dead_letters, make_suspects, with_attempts};
+use super::{dead_letters, give_back_first, with_attempts};
 
 use crate::{
     adapters::batches::{Batches, batch::Batch},
@@ -29,7 +29,6 @@ async fn a_dropped_batch_counts_one_attempt_for_each_record() {
     harness.kinesis.put("a", 6);
     let mut batches = harness.instance("me").subscribe(with_attempts(2)).await.batches(3).unwrap();
     drop(batch(&mut batches).await);
-    // This batch shows that the sink works.
     batch(&mut batches).await.ack();
     for _ in 0..3 {
         let again = batch(&mut batches).await;
@@ -46,7 +45,7 @@ async fn the_failed_records_of_a_batch_become_dead_letters_and_block_no_checkpoi
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 7);
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 6).await;
+    give_back_first(&mut subscription, 6).await;
     let mut batches = subscription.batches(2).unwrap();
     let failed = |place: usize, _: &Delivery| place == 0;
     assert_eq!(batch(&mut batches).await.commit_except(failed).await.unwrap(), Commit::Stored);
@@ -67,7 +66,7 @@ async fn records_of_an_unyielded_batch_become_no_dead_letters() {
     harness.kinesis.put("a", 4);
     let me = harness.instance("me");
     let mut subscription = me.subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 3).await;
+    give_back_first(&mut subscription, 3).await;
     // The last attempts wait in their batches while the handler is busy with the first.
     let busy = subscription.batches(10).unwrap().process(1, |_| std::future::pending::<Result<(), &str>>());
     let mut batches = Box::pin(busy);

@@ -3,7 +3,7 @@
 use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep, timeout};
 
-use super::{dead_letters, make_suspects, with_attempts, with_refused_dead_letters};
+use super::{dead_letters, give_back_first, with_attempts, with_refused_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -15,20 +15,20 @@ use crate::{
     error::{KinesisError, service::FailureKind},
     position::KinesisPosition,
     simulation::model::harness::{
-        Harness, Instance, horizon, millis, name, names, range, reliable, seconds, take, within,
+        Harness, Instance, horizon, millis, name, names, range, reliable, seconds, within, works,
     },
     subscription::{Subscription, descriptor::KinesisStream},
 };
 
 /// One attempt and dead letters. The stream hides the failed writes of dead letters.
 fn hiding_failed_writes() -> KinesisStream {
-    reliable().max_attempts(1).dead_letter("dead")
+    reliable().max_attempts(1).dead_letter("dead").sink_check(works)
 }
 
 /// A subscription at second 1, whose next record is `a0` at its last attempt. `a1` is settled.
 async fn before_the_last_attempt(me: &Instance, stream: KinesisStream) -> Subscription {
     let mut subscription = me.subscribe(stream).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     subscription
 }
 
@@ -138,17 +138,10 @@ async fn after_a_seek_no_key_waits_for_earlier_dead_letters_or_errors() {
 #[tokio::test(start_paused = true)]
 async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
     let harness = Harness::new(&["a", "b"]);
-    harness.kinesis.put_keys("a", "x");
-    harness.kinesis.put_keys("b", "y");
+    harness.kinesis.put_keys("a", "xw");
+    harness.kinesis.put_keys("b", "yw");
     let me = with_refused_dead_letters(&harness, "A");
-    let mut subscription = me.subscribe(hiding_failed_writes()).await;
-    // The second record of each shard shows that the sink works.
-    let failing = take(&mut subscription, 2).await;
-    harness.kinesis.put_keys("a", "w");
-    harness.kinesis.put_keys("b", "w");
-    sleep(seconds(3)).await;
-    failing.into_iter().for_each(Delivery::nack);
-    take(&mut subscription, 2).await.into_iter().for_each(Delivery::ack);
+    let subscription = me.subscribe(hiding_failed_writes()).await;
     let stats = subscription.stats_handle();
     let work = async |delivery: Delivery| {
         if name(&delivery).ends_with('0') {
@@ -160,7 +153,7 @@ async fn a_shard_is_handed_over_with_its_queued_dead_letters() {
     };
     let mut work = subscription.buffer_by_key(10, work);
     // The first record of each shard uses up its attempts, and the third one waits behind it.
-    assert_eq!(results_within(&mut work, seconds(2)).await.len(), 2);
+    assert_eq!(results_within(&mut work, seconds(2)).await.len(), 4);
     harness.kinesis.put_keys("a", "x");
     harness.kinesis.put_keys("b", "y");
     assert_eq!(results_within(&mut work, seconds(3)).await, [""; 0]);
@@ -184,7 +177,7 @@ async fn a_record_that_only_waited_for_its_key_spends_no_attempt_and_keeps_its_p
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_keys("a", "xwxx");
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     let work = async |delivery: Delivery| -> Result<(), KinesisError> {
         sleep(seconds(60)).await;
         delivery.ack();

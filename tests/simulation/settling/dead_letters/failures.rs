@@ -4,7 +4,7 @@ use std::error::Error as _;
 
 use tokio::time::sleep;
 
-use super::{dead_letters, make_suspects, seconds_of_writes, stats, with_dead_letters};
+use super::{dead_letters, give_back_first, seconds_of_writes, stats, with_dead_letters};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -24,7 +24,7 @@ async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_
     harness.kinesis.put("a", 3);
     let mut subscription = harness.instance("me").subscribe(horizon().max_attempts(2)).await;
     next(&mut subscription).await.ack();
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     let again = next(&mut subscription).await;
     assert_eq!((name(&again), again.attempt()), ("a1", 2));
     again.nack_because("no such customer");
@@ -35,7 +35,7 @@ async fn without_a_dead_letter_stream_a_spent_record_is_yielded_as_an_error_and_
     assert_eq!(
         spent.to_string(),
         "stream s, shard a, sequence number a1: given up after attempt 2: no such customer; set `dead_letter` to keep \
-         such records and continue. The next start delivers the record again"
+         such records and continue, and `sink_check` to wait out an outage. The next start delivers the record again"
     );
     let KinesisError::AttemptsSpent { record, attempts, reason, source, .. } = spent else { panic!("{spent}") };
     assert_eq!((record.payload().as_ref(), record.partition_key(), record.stream()), (&b"a1"[..], Some("k"), "s"));
@@ -56,7 +56,7 @@ async fn every_spent_record_is_yielded_as_a_separate_error() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 4);
     let mut subscription = harness.instance("me").subscribe(horizon().max_attempts(1)).await;
-    make_suspects(&mut subscription, 3).await;
+    give_back_first(&mut subscription, 3).await;
     take(&mut subscription, 3).await.into_iter().for_each(Delivery::nack);
     for number in ["a0", "a1", "a2"] {
         let KinesisError::AttemptsSpent { record, .. } = error(&mut subscription).await else { panic!("{number}") };

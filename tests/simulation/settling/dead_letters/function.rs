@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use futures::future::pending;
 use tokio::time::{Instant, sleep};
 
-use super::{make_suspects, stats};
+use super::{give_back_first, stats};
 use crate::{
     DeadLetter, ErrorClass, Health, KinesisError, KinesisStream, Subscription, TooOld,
     error::chain::ErrorChain,
-    simulation::model::harness::{Harness, error, horizon, item, millis, next, reliable, seconds, take, within},
+    simulation::model::harness::{Harness, error, horizon, item, millis, next, reliable, seconds, take, within, works},
     stats::Stall,
     util::mutex::lock,
 };
@@ -39,7 +39,7 @@ impl Table {
     /// Calls beyond the plan succeed at once.
     async fn subscribe(&self, stream: KinesisStream, plan: &[Call]) -> Subscription {
         let (calls, plan, start) = (Arc::clone(&self.calls), plan.to_vec(), Instant::now());
-        let stream = stream.dead_letter_with(move |letter| {
+        let stream = stream.sink_check(works).dead_letter_with(move |letter| {
             let call = plan.get(lock(&calls).len()).copied().unwrap_or(Call::Takes(0));
             lock(&calls).push((start.elapsed().as_secs(), letter));
             async move {
@@ -78,7 +78,7 @@ impl Table {
 async fn a_spent_record_is_settled_once_the_function_has_stored_it() {
     let table = Table::new(2);
     let mut subscription = table.subscribe(horizon().max_attempts(2), &[Call::Takes(10)]).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     next(&mut subscription).await.nack_because("no such customer");
     assert_eq!([table.checkpoint_after(9).await, table.checkpoint_after(3).await], ["at a0", "after a1"]);
     assert_eq!((table.seconds(), stats(&subscription).dead_letters), (vec![1], 1));

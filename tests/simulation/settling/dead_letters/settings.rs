@@ -7,7 +7,7 @@ use crate::{
     client::kinesis::{StreamSize, StreamUpdate, describe_limiter::DescribeLimiter},
     error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind},
     simulation::model::{
-        harness::{Harness, Instance, millis, next, seconds},
+        harness::{Harness, Instance, millis, next, seconds, works},
         kinesis::Kinesis,
         script::{Fault, Rule},
         scripted_service::ServiceOp,
@@ -69,9 +69,9 @@ async fn reject_and_close(harness: &Harness, mut subscription: Subscription) -> 
 async fn the_source_is_refused_as_its_own_dead_letter_stream_under_its_other_spelling() {
     let arn = Kinesis::arn();
     let table = [
-        KinesisStream::reliable("s").dead_letter(&*arn),
-        KinesisStream::reliable(&*arn).dead_letter("s"),
-        KinesisStream::reliable(&*arn).dead_letter("s").dead_letter_if_missing(1),
+        KinesisStream::reliable("s").dead_letter(&*arn).sink_check(works),
+        KinesisStream::reliable(&*arn).dead_letter("s").sink_check(works),
+        KinesisStream::reliable(&*arn).dead_letter("s").sink_check(works).dead_letter_if_missing(1),
     ];
     for stream in table {
         for throttles in [0, 3] {
@@ -94,7 +94,7 @@ async fn a_stream_of_the_same_name_in_another_account_takes_dead_letters() {
     let foreign = "arn:aws:kinesis:us-east-1:111111111111:stream/s";
     for (stream, dead_letter) in [("s", foreign), (foreign, "s")] {
         let harness = source(None, DAY);
-        let stream = KinesisStream::reliable(stream).dead_letter(dead_letter);
+        let stream = KinesisStream::reliable(stream).dead_letter(dead_letter).sink_check(works);
         assert_eq!(reject_and_close(&harness, harness.instance("me").subscribe(stream).await).await.len(), 1);
     }
 }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use bytes::Bytes;
 use tokio::time::{Duration, sleep};
 
-use super::{dead_letters, letters, make_suspects, seconds_of_writes, stats, with_attempts, with_dead_letters};
+use super::{dead_letters, give_back_first, letters, seconds_of_writes, stats, with_attempts, with_dead_letters};
 use crate::simulation::model::{
     kinesis::EPOCH,
     script::{Fault, Rule},
@@ -28,7 +28,7 @@ async fn a_spent_record_is_written_unchanged_to_the_dead_letter_stream_and_then_
     harness.kinesis.put_data("a", envelope::encode(&sent, Bytes::from("payload")).unwrap());
     harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(with_attempts(3)).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     drop(next(&mut subscription).await);
     // Only a success since the previous attempt lets the last attempt count (B3).
     harness.kinesis.put("a", 1);
@@ -78,7 +78,7 @@ async fn a_dead_letter_says_how_the_record_was_given_back() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 5);
     let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
-    make_suspects(&mut subscription, 4).await;
+    give_back_first(&mut subscription, 4).await;
     next(&mut subscription).await.nack();
     drop(next(&mut subscription).await);
     let record = next(&mut subscription).await;
@@ -88,7 +88,7 @@ async fn a_dead_letter_says_how_the_record_was_given_back() {
         next(&mut subscription).await.try_map(|bytes| bytes[0].is_ascii_digit().then_some(()).ok_or("no digit"));
     let failed = failed.unwrap_err();
     failed.delivery.nack_because(failed.source);
-    sleep(millis(1)).await;
+    sleep(seconds(2)).await;
     let reasons: Vec<String> = letters(&harness).iter().map(|letter| letter.reason().to_owned()).collect();
     assert_eq!(reasons, ["given back", "dropped", "dropped by a panic", "no digit"]);
 }
@@ -99,7 +99,7 @@ async fn with_ack_on_drop_a_drop_is_not_a_failed_attempt() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
     let mut subscription = harness.instance("me").subscribe(with_attempts(1).ack_on_drop()).await;
-    make_suspects(&mut subscription, 2).await;
+    give_back_first(&mut subscription, 2).await;
     drop(next(&mut subscription).await);
     next(&mut subscription).await.nack();
     assert!(within(&mut subscription, seconds(3)).await.is_empty());
@@ -126,7 +126,7 @@ async fn a_dead_letter_can_be_the_original_record_with_headers_in_front() {
     harness.kinesis.put("a", 1);
     let stream = with_attempts(1).dead_letter_format(DeadLetterFormat::Envelope);
     let mut subscription = harness.instance("me").subscribe(stream).await;
-    make_suspects(&mut subscription, 1).await;
+    give_back_first(&mut subscription, 1).await;
     next(&mut subscription).await.nack();
     sleep(millis(1)).await;
     let (headers, payload) = envelope::decode(harness.kinesis.written()[0].data.clone());

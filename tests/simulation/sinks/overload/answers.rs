@@ -12,7 +12,7 @@ use crate::{
     DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream,
     simulation::{
         model::{
-            harness::{Harness, horizon, seconds},
+            harness::{Harness, horizon, seconds, works},
             limit::Limit,
         },
         pipelines::steps::{Item, Transactions, index, items, to_end},
@@ -204,7 +204,10 @@ async fn a_rejection_is_halved_down_to_its_record_and_needs_no_max_attempts() {
             *lock(&stored) += rows.len();
             Ok(())
         };
-        run(&harness, horizon().dead_letter("dead"), step, &|rows| std::future::ready(insert(rows)).boxed()).await;
+        run(&harness, horizon().dead_letter("dead").sink_check(works), step, &|rows| {
+            std::future::ready(insert(rows)).boxed()
+        })
+        .await;
         assert_eq!((dead(&harness), *lock(&stored)), (["a7", "b7", "c7", "d7"].map(String::from).into(), 2_396));
         let letter = harness.kinesis.written().remove(0);
         let reason = if let Step::Database(_) = step { "rejected: no place" } else { "no place" };

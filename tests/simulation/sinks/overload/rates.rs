@@ -13,7 +13,7 @@ use crate::{
     Batch, DeliveryStreamExt, HandlerError,
     simulation::{
         model::{
-            harness::{horizon, range, seconds},
+            harness::{horizon, range, seconds, works},
             limit::Limit,
         },
         pipelines::steps::{items, parts, split, to_end},
@@ -200,7 +200,7 @@ async fn a_poison_record_amid_overload_costs_one_dead_letter() {
 async fn in_order_refused_items_stay_beside_a_failed_one_and_keep_their_attempts() {
     let harness = backlog(1, 3);
     let service = Service { poison: "a1", ..Service::refusing(|name, at| name != "a1" && at < 5_000) };
-    let stream = horizon().max_attempts(2).dead_letter("dead").stop_at_tip();
+    let stream = horizon().max_attempts(2).dead_letter("dead").sink_check(works).stop_at_tip();
     let batches = items(harness.instance("me").subscribe(stream).await).batches(3).unwrap();
     let work = batches.process(1, async |batch| {
         assert_eq!(batch.deliveries()[0].attempt(), 1);

@@ -11,7 +11,7 @@ use crate::{
     BatchFailures, DeliveryStreamExt, KinesisStream,
     simulation::{
         model::{
-            harness::{Harness, horizon, millis, reliable, seconds},
+            harness::{Harness, down_during, horizon, millis, reliable, seconds},
             limit::Limit,
         },
         pipelines::steps::{Item, index, items, to_end},
@@ -92,7 +92,7 @@ async fn a_tenant_that_is_down_delays_no_other_however_few_records_they_have() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn with_limited_attempts_an_outage_of_all_groups_pauses_and_makes_no_dead_letter() {
-    assert!(with_a_tenant_down(reliable().dead_letter("dead"), usize::MAX).await.1);
+    assert!(with_a_tenant_down(reliable().dead_letter("dead").sink_check(down_during(0..90_000)), usize::MAX).await.1);
 }
 
 // B3

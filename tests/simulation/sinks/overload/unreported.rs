@@ -10,7 +10,7 @@ use crate::{
     BatchFailures, DeliveryStreamExt,
     simulation::{
         model::{
-            harness::{CapturedLogs, horizon, seconds},
+            harness::{CapturedLogs, down_during, horizon, seconds, works},
             limit::Limit,
         },
         pipelines::steps::{items, run_for, split, to_end},
@@ -65,7 +65,9 @@ async fn one_warning_names_overloaded_and_none_blames_the_schema() {
             let logs = CapturedLogs::new();
             let harness = backlog(4, 1_200 / parts);
             let service = Service { is_reported: false, ..Service::new(Limit::Items { per_second: 50, burst: 50 }) };
-            let records = items(harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await);
+            let records = items(
+                harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead").sink_check(works)).await,
+            );
             run_for(100, service.run(program, if parts > 1 { split(records, parts) } else { records })).await;
             assert!(dead(&harness).len() > 20);
             let lines = [logs.with("overloaded").len(), logs.with("schema").len()];
@@ -82,7 +84,8 @@ async fn bad_records_after_an_outage_are_not_taken_for_overload() {
     let logs = CapturedLogs::new();
     let harness = backlog(1, 200);
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 20_000 || name.ends_with('7')) };
-    let records = items(harness.instance("me").subscribe(readme().stop_at_tip()).await);
+    let records =
+        items(harness.instance("me").subscribe(readme().sink_check(down_during(0..20_000)).stop_at_tip()).await);
     service.run(Program::Handle, records).await.unwrap();
     assert_eq!((dead(&harness).len(), logs.with("overloaded").len()), (20, 0));
 }
@@ -93,9 +96,11 @@ async fn a_changed_schema_after_stray_errors_is_not_taken_for_overload() {
     let logs = CapturedLogs::new();
     // The first 100 records fail once, and all later ones always.
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 500 || name.len() > 3) };
-    let subscription = backlog(1, 200).instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead")).await;
-    run_for(20, service.run(Program::Handle, items(subscription))).await;
-    assert_eq!([logs.with("overloaded").len(), logs.with("If the records are bad, reject them").len()], [0, 1]);
+    let harness = backlog(1, 200);
+    let stream = readme().sink_check(down_during(0..500));
+    run_for(60, service.run(Program::Handle, items(harness.instance("me").subscribe(stream).await))).await;
+    assert_eq!([dead(&harness).len(), logs.with("overloaded").len(), logs.with("at its limit").len()], [100, 0, 0]);
+    assert!(!logs.with("a changed schema").is_empty());
 }
 
 // B2, A9

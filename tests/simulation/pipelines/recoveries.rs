@@ -1,21 +1,21 @@
-//! Only a later call of the same function shows that the function works (B2, B3).
+//! An outage of any function costs no dead letter, and only that function or the check ends its pause (B2, B3).
 
 use std::{
     collections::BTreeSet,
     convert::Infallible,
-    future::pending,
+    future::{pending, ready},
     sync::{Arc, Mutex},
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future::join, stream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::steps::{EACH_ONCE, Item, index, items, run_for, split, take_out, tally, to_end};
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, name, range, seconds},
+            harness::{CapturedLogs, Harness, down_during, horizon, millis, name, range, seconds, works},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
         },
@@ -25,19 +25,28 @@ use crate::{
 };
 
 fn limited() -> KinesisStream {
-    horizon().max_attempts(5).dead_letter("dead")
+    horizon().max_attempts(5).dead_letter("dead").sink_check(works)
 }
 
 /// A service that refuses calls for a minute, from its call for record 100 on. Other calls take 50 ms.
 struct Downstream<'a> {
     harness: &'a Harness,
-    down_since: Mutex<Option<u128>>,
+    down_since: Arc<Mutex<Option<u128>>>,
     rows: Mutex<Vec<String>>,
 }
 
 impl<'a> Downstream<'a> {
     fn new(harness: &'a Harness) -> Self {
-        Self { harness, down_since: Mutex::new(None), rows: Mutex::default() }
+        Self { harness, down_since: Arc::default(), rows: Mutex::default() }
+    }
+
+    /// Returns a job whose check asks this service.
+    fn job(&self) -> KinesisStream {
+        let (down_since, start) = (Arc::clone(&self.down_since), Instant::now());
+        limited().stop_at_tip().sink_check(move || {
+            let is_down = lock(&down_since).is_some_and(|since| start.elapsed().as_millis() < since + 60_000);
+            ready(if is_down { Err("connection refused") } else { Ok(()) })
+        })
     }
 
     async fn call(&self, item: &Item) -> Result<(), &'static str> {
@@ -65,7 +74,7 @@ async fn an_outage_that_begins_amid_a_burst_costs_no_dead_letter_and_is_logged()
         for key in 0..150 {
             harness.kinesis.put_keyed("a", &key.to_string(), "quake".into());
         }
-        let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
+        let items = items(harness.instance("me").subscribe(downstream.job()).await);
         let settle = async |item: Item| {
             match downstream.call(&item).await {
                 Ok(()) => item.ack(),
@@ -94,7 +103,7 @@ async fn an_outage_that_begins_amid_a_burst_costs_no_dead_letter_and_is_logged()
             (0, EACH_ONCE),
             "{sink}"
         );
-        assert_eq!(logs.with("`HandlerError::reject` stream=s").len(), round + 1, "{sink}");
+        assert_eq!(logs.with("reason=\"the check has failed: connection refused\"").len(), round + 1, "{sink}");
         sleep(seconds(5)).await;
     }
 }
@@ -105,7 +114,7 @@ async fn the_acks_of_a_slow_sink_do_not_show_that_the_lookup_before_it_works() {
     let harness = Harness::new(&["a"]);
     let lookup = Downstream::new(&harness);
     harness.kinesis.put("a", 105);
-    let items = items(harness.instance("me").subscribe(limited().stop_at_tip()).await);
+    let items = items(harness.instance("me").subscribe(lookup.job()).await);
     let found = items.map_retrying(128, async |item| lookup.call(item).await);
     let write = async |_: &Delivery<()>| {
         sleep(millis(300)).await;
@@ -135,7 +144,7 @@ async fn the_success_of_a_call_from_before_an_outage_does_not_end_it() {
 
 // B3
 #[tokio::test(start_paused = true)]
-async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_succeeded() {
+async fn a_poison_record_is_given_up_after_its_attempts() {
     for is_keyed in [false, true] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", &"klmnopqrst".repeat(20));
@@ -157,8 +166,8 @@ async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_su
             to_end(items.handle(32, write)).await.unwrap();
         }
         assert_eq!(dead(&harness), BTreeSet::from(["a50".to_owned()]));
-        // The five attempts take 15 s, and the last is repeated after a probe.
-        assert!(harness.millis() < 21_000, "{}", harness.millis());
+        // The five attempts take 15 s.
+        assert!(harness.millis() < 18_000, "{}", harness.millis());
     }
 }
 
@@ -167,7 +176,7 @@ async fn a_poison_record_is_given_up_after_its_attempts_once_a_later_call_has_su
 async fn the_parts_that_one_handle_takes_do_not_show_that_another_works() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 300);
-    let parts = split(items(harness.instance("me").subscribe(limited()).await), 2);
+    let parts = split(items(harness.instance("me").subscribe(limited().sink_check(down_during(0..60_000))).await), 2);
     let (sender, second_parts) = mpsc::unbounded();
     let first_parts = parts.try_filter_map(async |part| {
         if part.payload().ends_with('0') {
@@ -199,7 +208,8 @@ async fn an_outage_ends_although_its_step_was_replaced_by_a_new_one() {
 #[tokio::test(start_paused = true)]
 async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_no_gap() {
     let (harness, rows) = (Harness::new(&["a"]), Mutex::new(Vec::new()));
-    let handled = harness.instance("me").subscribe(limited()).await.handle(32, async |record| {
+    let stream = limited().sink_check(down_during(5_000..65_000));
+    let handled = harness.instance("me").subscribe(stream).await.handle(32, async |record| {
         if (5_000..65_000).contains(&harness.millis()) {
             pending::<()>().await;
         }
@@ -214,9 +224,7 @@ async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_n
         harness.until(80_000).await;
     };
     during(handled.timeout(seconds(2)).in_key_order(), traffic).await;
-    // Every key is blocked, so a probe may be the first call to succeed.
-    let tally = tally(&lock(&rows), &range("a", 0..600));
-    assert_eq!((dead(&harness).len(), tally.lost, tally.surplus <= 1), (0, 0, true), "{tally:?}");
+    assert_eq!((dead(&harness).len(), tally(&lock(&rows), &range("a", 0..600))), (0, EACH_ONCE));
 }
 
 // B3, A14
@@ -224,7 +232,7 @@ async fn the_timeouts_of_a_downstream_that_hangs_cost_no_dead_letter_and_leave_n
 async fn a_lookup_that_hangs_for_a_few_records_costs_no_dead_letter() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
-    let records = harness.instance("me").subscribe(limited().stop_at_tip()).await;
+    let records = harness.instance("me").subscribe(limited().sink_check(down_during(0..60_000)).stop_at_tip()).await;
     let found = records.map_retrying(8, async |_| {
         if harness.millis() < 60_000 {
             pending::<()>().await;
