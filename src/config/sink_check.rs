@@ -4,12 +4,9 @@ use std::{fmt, panic::AssertUnwindSafe, sync::Arc};
 
 use futures::{FutureExt, future::BoxFuture};
 
-use crate::{
-    config::redelivery::NackReason,
-    error::{chain::ErrorChain, function::FunctionError},
-};
+use crate::error::{chain::ErrorChain, function::FunctionError};
 
-type CheckFuture = BoxFuture<'static, Result<(), NackReason>>;
+type CheckFuture = BoxFuture<'static, Result<(), String>>;
 
 /// The type-erased function that was passed to `sink_check`. Two values are equal if they share the same function.
 #[derive(Clone)]
@@ -23,10 +20,7 @@ impl SinkCheck {
     {
         let call = move || {
             let checked = check();
-            async {
-                checked.await.map(drop).map_err(|error| NackReason::from_message(ErrorChain(&*error.into_error())))
-            }
-            .boxed()
+            async { checked.await.map(drop).map_err(|error| format!("{:#}", ErrorChain(&*error.into_error()))) }.boxed()
         };
         Self(Arc::new(AssertUnwindSafe(Box::new(call))))
     }

@@ -19,9 +19,9 @@
 //!    stalls, and ends a wait that can never finish.
 //! 6. **Keep polling the source while full,** through a [`StepInput`]. If shards share one of the step's limits, use
 //!    [`SharedLimitUsage`] to decide which shard to stop, and let the other shards continue.
-//! 7. **Report each call to a user function** under the step's own [`StepId`]: when the [`StepCall`] started, and
-//!    whether it succeeded, failed or panicked. Run the function in a [cleared](poll_scope::with_cleared_scope) scope.
-//!    [`call_guarded`] does all of this for a synchronous function.
+//! 7. **Report each call to a user function** under the step's own [`StepId`]: whether it succeeded, failed or
+//!    panicked. Run the function in a [cleared](poll_scope::with_cleared_scope) scope. [`call_guarded`] does all of
+//!    this for a synchronous function.
 //! 8. **Cancel all calls and end** once the [`StepInput`] reports that the drain has expired, or the timeout from the
 //!    [`drain_policy`] has passed.
 //!

@@ -39,7 +39,7 @@ async fn run(context: &SubscriptionContext, check: &SinkCheck) {
         let next_at = Instant::now() + SINK_CHECK_INTERVAL;
         let result =
             match timeout(SINK_CHECK_TIMEOUT, AssertUnwindSafe(async { check.call().await }).catch_unwind()).await {
-                Ok(Ok(result)) => result,
+                Ok(Ok(result)) => result.map_err(NackReason::from_message),
                 Ok(Err(panic)) => Err(panic_reason(&panic)),
                 Err(_) => Err(NackReason::from_message(format_args!("no answer within {SINK_CHECK_TIMEOUT:?}"))),
             };
