@@ -1,4 +1,4 @@
-//! Bad records at the end of a closed shard or of a bounded read look like an outage that no later record can end.
+//! Bad records at the end of a closed shard or of a bounded read are given up, and an outage there is waited out.
 
 use futures::{StreamExt, future::join};
 use tokio::time::{Duration, Instant, sleep, timeout};
@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::{Sink, run};
 use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisPosition,
-    simulation::model::harness::{Harness, reliable, seconds, works},
+    simulation::model::harness::{Harness, down_during, reliable, seconds, works},
 };
 
 const QUARTER_HOUR: Duration = Duration::from_mins(15);
@@ -83,7 +83,7 @@ async fn bad_records_do_not_keep_a_job_from_ending() {
 // L12, B3
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn a_quiet_open_shard_keeps_waiting() {
+async fn a_quiet_open_shard_gives_its_last_records_up_without_a_later_one() {
     for stops_in_an_hour in [false, true] {
         let (harness, sink) = (Harness::new(&["a"]), refusing_from(10));
         harness.kinesis.put("a", 30);
@@ -95,7 +95,7 @@ async fn a_quiet_open_shard_keeps_waiting() {
             Ok(()) => assert!(!stops_in_an_hour),
             Err(error) => assert!(stops_in_an_hour && error.to_string().contains("it was stopped"), "{error}"),
         }
-        assert_eq!((sink.len(), harness.kinesis.written().len()), (10, 0), "{stops_in_an_hour}");
+        assert_eq!((sink.len(), harness.kinesis.written().len()), (10, 20), "{stops_in_an_hour}");
     }
 }
 
@@ -125,9 +125,7 @@ async fn a_long_outage_with_steady_traffic_makes_no_dead_letter_although_a_shard
         }
     };
     let me = harness.instance("me");
-    join(run(&me, reliable().dead_letter("dead").sink_check(works), &sink, QUARTER_HOUR + seconds(60)), produce)
-        .await
-        .0
-        .unwrap();
+    let stream = reliable().dead_letter("dead").sink_check(down_during(0..QUARTER_HOUR.as_millis()));
+    join(run(&me, stream, &sink, QUARTER_HOUR + seconds(60)), produce).await.0.unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (920, 0));
 }

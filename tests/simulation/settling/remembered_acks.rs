@@ -375,26 +375,25 @@ fn guarded() -> KinesisStream {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
 async fn failing_leftovers_become_dead_letters_only_if_they_are_to_blame() {
-    for (trouble, is_job, records, letters) in [
-        ("a long outage", false, 1_000, 0),
-        ("a short outage", true, 1_000, 0),
-        ("poison", true, 1_000, 100),
-        ("a 503, then poison", true, 10, 1),
+    for (trouble, is_job, records, letters, down_for) in [
+        ("a long outage", false, 1_000, 0, 600_000),
+        ("a short outage", true, 1_000, 0, 200_000),
+        ("poison", true, 1_000, 100, 0),
+        ("a 503, then poison", true, 10, 1, 0),
     ] {
-        let harness = Harness::new(&["a"]);
+        let (harness, stream) = (Harness::new(&["a"]), guarded().sink_check(down_during(0..down_for)));
         harness.kinesis.put("a", records);
         leave_gaps(&harness, remembering(), records, |index| index % 10 == 0).await;
         let call = async |delivery: &Delivery| {
             sleep(millis(20)).await;
             match trouble {
-                "a long outage" => anyhow::ensure!(harness.millis() > 600_000, "down"),
-                "a short outage" => anyhow::ensure!(harness.millis() > 200_000, "down"),
+                "a long outage" | "a short outage" => anyhow::ensure!(harness.millis() >= down_for, "down"),
                 "a 503, then poison" if harness.millis() < 2_000 => return Err(HandlerError::unavailable("503").into()),
                 _ => anyhow::ensure!(!name(delivery).ends_with('0'), "bad"),
             }
             Ok(())
         };
-        let stream = if is_job { guarded().stop_at_tip().patience(seconds(300)) } else { guarded() };
+        let stream = if is_job { stream.stop_at_tip().patience(seconds(300)) } else { stream };
         let subscription = harness.instance("new").subscribe(stream).await.close_on(sleep(seconds(900)));
         assert_outcome(subscription.handle(4, call).await, letters == 0);
         assert_eq!(harness.checkpoint("a").await, format!("after a{}", records - 1), "{trouble}");

@@ -36,6 +36,7 @@ struct Load {
     rows_per_milli: usize,
     is_resequenced: bool,
     ends_in_process: bool,
+    max_attempts: u32,
 }
 
 const README: Load = Load {
@@ -48,6 +49,7 @@ const README: Load = Load {
     rows_per_milli: usize::MAX,
     is_resequenced: false,
     ends_in_process: false,
+    max_attempts: 5,
 };
 
 struct Measured {
@@ -103,7 +105,8 @@ impl Load {
             (accepted..rows.len()).for_each(|row| failures.overloaded(row, "too many rows"));
             Ok(failures)
         };
-        let stream = reliable().dead_letter("dead").sink_check(works).max_in_flight(10_000.max(2 * self.chunk_size));
+        let stream = reliable().dead_letter("dead").sink_check(works).max_attempts(self.max_attempts);
+        let stream = stream.max_in_flight(10_000.max(2 * self.chunk_size));
         let mut rows = look_up(items(subscribe(&harness, stream).await), 64, |_| Duration::ZERO);
         if self.is_resequenced {
             rows = Box::pin(rows.resequence());
@@ -301,14 +304,14 @@ async fn a_sink_that_fails_calls_at_random_keeps_large_calls_and_costs_no_row() 
 // A8, B17
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn a_sink_that_fails_most_calls_at_random_costs_no_row() {
+async fn with_unlimited_attempts_a_sink_that_fails_most_calls_at_random_gets_no_row_twice() {
     let loads = [README, Load { ends_in_process: true, ..README }, Load { is_resequenced: true, ..README }];
     for load in loads {
         for percent in sampled(2, [70, 50, 35]) {
             let rng = RefCell::new(Rng(percent));
             let answer =
                 |_: &Batch<String>| if rng.borrow_mut().below(100) < percent { plain_error() } else { Answer::Write };
-            let measured = load.run(|_, _| false, answer).await;
+            let measured = Load { max_attempts: u32::MAX, ..load }.run(|_, _| false, answer).await;
             println!("{percent} % fail: {} rows, {load:?}", measured.written);
             assert!(measured.written > 0 && measured.dead_letters.is_empty());
         }
