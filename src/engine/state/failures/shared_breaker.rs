@@ -112,8 +112,8 @@ impl SharedBreaker {
         self.update(|breaker| breaker.on_success(success, Instant::now()))
     }
 
-    /// Locks the breaker for a query or a probe. Failures, successes and checks go through the other methods, which keep
-    /// the lock-free copies current.
+    /// Locks the breaker for a query or a probe. Failures, successes and checks go through the other methods, which
+    /// keep the lock-free copies current.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Breaker> {
         lock(&self.breaker)
     }

@@ -81,7 +81,7 @@ impl RememberedAcks {
         }
         let mut runs = tracker.ack_runs().collect::<Vec<_>>();
         let inherited = self.inherited.runs_from(tracker.end_before_sets());
-        // The next owner takes the last listed record for the newest acknowledged one, and may need it as a probe (A18).
+        // The next owner takes the last listed record for the newest acknowledged one, which may be its probe (A18).
         runs.retain(|run| !self.ends_at_ack || !inherited.is_empty() || run.end <= tracker.acked_count());
         runs.extend_from_slice(inherited);
         // Later records with the same key can proceed once a record is given up. If that record is delivered again, the
