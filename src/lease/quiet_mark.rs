@@ -11,8 +11,7 @@
 //! | `tentative/1 CHECKPOINT` | This checkpoint applies only if the shard is unknown to the sink. |
 //!
 //! The parts share one text so that no store needs another column, and so that version 0.1.2 can still read the row.
-//! Every version ignores the whole text if it contains an unknown part. Version 0.1.3 does not support the last three
-//! parts, so they are never written together with `move/1` for an open shard.
+//! Every version ignores the whole text if it contains an unknown part.
 //!
 //! The text may start with an additional `front/1 0.0 CHECKPOINT` (see [`Marks::empty_sink_checkpoint`]). In versions
 //! 0.1.4 and 0.1.5, the `front/1` or `sink/1` that follows overrides that part.
@@ -82,12 +81,9 @@ impl QuietMark {
     /// checkpoint. The text records until when the shard was idle, the last seek or reset, which sink position covers
     /// the checkpoint, and where the consumer first started.
     ///
-    /// While an open shard has a reposition mark, the parts that version 0.1.3 does not support are omitted, because
-    /// that version would ignore the whole text. `marks.stopped_at` is omitted if the text would otherwise be too long
-    /// for [`TEXT_BYTES_LIMIT`].
+    /// `marks.stopped_at` is omitted if the text would otherwise be too long for [`TEXT_BYTES_LIMIT`].
     pub(crate) fn new(epoch: u64, checkpoint: Option<&Checkpoint>, marks: &Marks) -> Self {
         let (quiet, settled) = (marks.quiet_until.zip(checkpoint), marks.settled_stamp.zip(checkpoint));
-        let allows_newer_parts = marks.reposition.is_none() || checkpoint.is_some_and(Checkpoint::is_end);
         let has_written = settled.is_some_and(|(stamp, _)| stamp > PositionOrder::NONE);
         let empty_sink_checkpoint =
             marks.empty_sink_checkpoint.as_ref().filter(|_| has_written && marks.reposition.is_none());
@@ -100,11 +96,9 @@ impl QuietMark {
                 .reposition
                 .as_ref()
                 .map(|RepositionMark { effective_from, target }| format!("{MOVE} {effective_from} {target}")),
-            settled
-                .filter(|_| allows_newer_parts && quiet.is_none())
-                .map(|(stamp, at)| format!("{FRONT} {stamp} {at}")),
-            marks.started_at.filter(|_| allows_newer_parts).map(|millis| format!("{BEGAN} {millis}")),
-            checkpoint.filter(|_| allows_newer_parts && marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
+            settled.filter(|_| quiet.is_none()).map(|(stamp, at)| format!("{FRONT} {stamp} {at}")),
+            marks.started_at.map(|millis| format!("{BEGAN} {millis}")),
+            checkpoint.filter(|_| marks.is_tentative).map(|at| format!("{TENTATIVE} {at}")),
         ];
         if parts.iter().flatten().map(|part| part.len() + SEPARATOR.len()).sum::<usize>() >= TEXT_BYTES_LIMIT {
             parts[0] = None;
@@ -347,7 +341,8 @@ mod tests {
         assert_eq!(QuietMark::new(3, Some(&checkpoint), &tentative).as_str(), "tentative/1 after 49:2");
         assert_eq!([read("tentative/1 after 49:2"), read("tentative/1 since 5 ms")], [tentative, Marks::default()]);
         let moving = Marks { reposition: reposition(Checkpoint::Since(0)), ..begun };
-        assert_eq!(QuietMark::new(3, Some(&checkpoint), &moving).as_str(), "move/1 2.5 since 0 ms");
+        let text = "move/1 2.5 since 0 ms; front/1 3.41 after 49:2; began/1 5";
+        assert_eq!((QuietMark::new(3, Some(&checkpoint), &moving).as_str(), read(text)), (text, moving.clone()));
         let ended = QuietMark::new(3, Some(&Checkpoint::ShardEnd), &moving);
         assert_eq!(ended.as_str(), "move/1 2.5 since 0 ms; front/1 3.41 SHARD_END; began/1 5");
         assert_eq!(marks(&row.clone().with_checkpoint(Some(Checkpoint::ShardEnd)).with_quiet(Some(ended))), moving);

@@ -289,6 +289,11 @@ impl<'a> AncestorWalk<'a> {
             // Open the shard even though it is at its end. That either stores the adopted end, which then no longer
             // depends on `adopt_checkpoints`, or reports that the sink has lost rows.
             StartReason::AdoptedCheckpoint | StartReason::LostRows => true,
+            // The sink was restored from between its last write and the shard's end. An archive may not have published
+            // that write yet, which only a claim of the shard does.
+            StartReason::CheckpointCoveredBySink if lineage.is_built_in_sink => {
+                sources.sink.position.is_some() && sources.reposition().is_none()
+            }
             _ => was_only_claimed && !lineage.is_built_in_sink,
         };
         let is_ended_or_absent = sources.checkpoint.is_none_or(Checkpoint::is_end);

@@ -25,8 +25,6 @@ pub(crate) struct OpeningDecision<'a> {
 pub(crate) struct ResumeLeaseUpdate {
     /// The new checkpoint, or `None` to leave the row's checkpoint unchanged for now.
     pub(crate) checkpoint: Option<Checkpoint>,
-    /// Whether the row holds a checkpoint that this sink has never reached.
-    pub(crate) is_row_foreign: bool,
     pub(crate) stamp: PositionOrder,
     /// The shard's last reposition, unless the sink has a newer position.
     pub(crate) reposition: Option<RepositionMark>,
@@ -87,7 +85,6 @@ impl<'a> OpeningDecision<'a> {
         ResumeLeaseUpdate {
             // `ShardEnd` is written to the row only after the sink has stored the end.
             checkpoint: Some(self.start.clone()).filter(|start| !start.is_end() && !self.is_row_foreign()),
-            is_row_foreign: self.is_row_foreign(),
             stamp: self.sources.sink.stamp(),
             reposition: self.sources.reposition().cloned(),
             started_at: self.started_at().filter(|_| self.context.must_store_start),

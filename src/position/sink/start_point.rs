@@ -144,10 +144,11 @@ impl<'a> ProgressSources<'a> {
     /// Returns where the shard resumes from existing progress, or `None` if there is none. The first case that applies
     /// wins:
     ///
-    /// 1. The lease row's checkpoint, if the sink is complete up to it. That holds if the row's `settled_stamp`, a
+    /// 1. The shard's end, if the sink has recorded it and no seek or reset overrides that. It precedes the lease row,
+    ///    because release 0.2.0 could store the stamp of that end next to an older checkpoint.
+    /// 2. The lease row's checkpoint, if the sink is complete up to it. That holds if the row's `settled_stamp`, a
     ///    fingerprint of a sink position, matches the sink's current position.
-    /// 2. The last seek or reset, unless the sink has a newer position.
-    /// 3. The shard's end, if the sink has recorded it.
+    /// 3. The last seek or reset, unless the sink has a newer position.
     /// 4. The sink's position.
     fn resume_point(self) -> Option<(Checkpoint, StartReason)> {
         let reposition = self.reposition();
@@ -157,7 +158,8 @@ impl<'a> ProgressSources<'a> {
             |stamp| stamp == self.sink.stamp() || stamp == PositionOrder::NONE && reposition.is_some();
         let position = self.sink.position.as_ref().map(|at| Checkpoint::After(at.extended_sequence_number().clone()));
         Some(match (self.checkpoint, reposition) {
-            (row, None) if row == position.as_ref() && !self.sink.has_end() => (position?, StartReason::SinkPosition),
+            (_, None) if self.sink.has_end() => (Checkpoint::ShardEnd, StartReason::SinkEnd),
+            (row, None) if row == position.as_ref() => (position?, StartReason::SinkPosition),
             (Some(row), _) if self.marks.settled_stamp.is_some_and(is_settled_in_sink) => {
                 (row.clone(), StartReason::CheckpointCoveredBySink)
             }
@@ -165,7 +167,6 @@ impl<'a> ProgressSources<'a> {
             // (R13).
             (Some(row), Some(reposition)) if reposition.has_no_progress(row) => (row.clone(), StartReason::Reposition),
             (_, Some(reposition)) => (reposition.target.clone(), StartReason::Reposition),
-            _ if self.sink.has_end() => (Checkpoint::ShardEnd, StartReason::SinkEnd),
             _ => (position?, StartReason::SinkPosition),
         })
     }
@@ -187,17 +188,16 @@ impl<'a> ProgressSources<'a> {
     ) -> (Checkpoint, StartReason) {
         use Checkpoint::{After, At, ShardEnd, Since};
         let adopts_checkpoints = *adopts_checkpoints && self.sink.started_at.or(*lineage_start).is_none();
-        match (self.checkpoint, *initial_kind, self.started_at().or(*lineage_start)) {
+        // A run stores its own start before it asks the sink about the ancestors, and may end in between.
+        match (self.checkpoint, *initial_kind, self.started_at().into_iter().chain(*lineage_start).min()) {
             // The shard was finished, and a run without `adopt_checkpoints` has reopened it.
             (Some(Since(_) | At(_)), ..) if adopts_checkpoints && *was_finished => {
                 (ShardEnd, StartReason::AdoptedCheckpoint)
             }
             (Some(row), ..) if adopts_checkpoints => (row.clone(), StartReason::AdoptedCheckpoint),
             // A run with a different initial position left this time in the row, so use the lineage's earlier start.
-            (Some(Since(time)), InitialKind::Fixed, Some(lineage_start))
-                if lineage_start < *time && self.started_at().is_none() =>
-            {
-                (Since(lineage_start), StartReason::BackToOriginalStart)
+            (Some(Since(time)), InitialKind::Fixed, Some(start)) if lineage_start.is_some_and(|it| it < *time) => {
+                (Since(start), StartReason::BackToOriginalStart)
             }
             (Some(row @ (Since(_) | At(_))), InitialKind::Fixed, _) => (row.clone(), StartReason::Checkpoint),
             (_, InitialKind::Fixed, _) => (initial.clone(), StartReason::InitialPosition),
@@ -301,6 +301,16 @@ mod tests {
         }
     }
 
+    // Z1. Release 0.2.0 could write the stamp of the sink's end next to an older checkpoint.
+    #[test]
+    fn the_end_in_the_sink_outranks_a_checkpoint_with_its_stamp() {
+        let marks = Marks { settled_stamp: Some(PositionOrder { epoch: 3, delivery: 40 }), ..Marks::default() };
+        for row in ["since 0 ms", "after 5", "after 20", "end"] {
+            let (place, _) = place(row, &marks, "a.3.40.10.0|end/1 3.40 -", &setup("horizon"));
+            assert_eq!(place, checkpoint("end"), "{row}");
+        }
+    }
+
     // Z1
     #[test]
     fn an_empty_sink_does_not_begin_at_a_checkpoint_up_to_which_a_sink_has_written() {
@@ -376,5 +386,9 @@ mod tests {
         }
         let began = Marks { started_at: Some(6), ..Marks::default() };
         assert_eq!(place("after 20", &began, "", &setup("latest")), (checkpoint("since 6 ms"), BackToOriginalStart));
+        for name in ["latest line", "horizon line"] {
+            let found = place("since 6 ms", &began, "", &setup(name));
+            assert_eq!(found, (checkpoint("since 3 ms"), BackToOriginalStart), "{name}");
+        }
     }
 }

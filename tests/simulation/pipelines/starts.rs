@@ -9,7 +9,7 @@ use futures::{
 use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
-use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, take_out, to_end};
+use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, kill_after, take_out, to_end};
 use super::targets::{Target, forgetting, plain};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, SinkPosition, Subscription,
@@ -783,5 +783,29 @@ async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before
         target.serve(&harness, latest(), || (), plain).await.unwrap();
         let expected = if recreates { vec![range("a'", 0..5)] } else { vec![range("a", 0..5), range("b", 0..5)] };
         assert_eq!(target.tally(&expected).await, EACH_ONCE, "recreates: {recreates}, {stops_after} ms");
+    }
+}
+
+// Z1
+#[tokio::test(start_paused = true)]
+async fn a_shard_whose_end_is_in_the_sink_stays_finished_although_a_start_is_killed_before_its_row_has_that_end() {
+    // The row is new, or has the checkpoint of a run that has stopped amid the shard.
+    let scenes = [false, true].into_iter().flat_map(|keeps_row| (10..60).step_by(5).map(move |at| (keeps_row, at)));
+    for scene @ (keeps_row, killed_at) in scenes {
+        let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
+        let (kinesis, target) = (&harness.kinesis, Target::Archive(bucket.clone()));
+        let first = if keeps_row { &harness } else { &forgetting(&harness) };
+        target.serve(first, horizon(), || kinesis.put("a", 10), plain).await.unwrap();
+        kinesis.put("a", 10);
+        kinesis.split("a", ["b", "c"]);
+        target.serve(&forgetting(&harness), horizon(), || (), plain).await.unwrap();
+        // The lease is renewed while the sink is slow to confirm the end.
+        let (instance, stream) = (harness.instance("brief"), bucket.slow_archive(seconds(4)).resume(horizon()));
+        kill_after(killed_at, &instance, async { instance.subscribe(stream).await.count().await }).await;
+        sleep(seconds(60)).await;
+        for _ in 0..2 {
+            target.serve(&harness, horizon(), || (), plain).await.unwrap();
+        }
+        assert_eq!(target.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{scene:?}");
     }
 }

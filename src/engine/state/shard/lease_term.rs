@@ -272,17 +272,10 @@ impl LeaseTerm {
     /// record. If it changes the start checkpoint, a write of the lease row becomes due.
     pub(crate) fn resume(
         &mut self,
-        ResumeLeaseUpdate {
-            checkpoint,
-            is_row_foreign,
-            stamp,
-            reposition,
-            started_at,
-            empty_sink_checkpoint,
-        }: ResumeLeaseUpdate,
+        ResumeLeaseUpdate { checkpoint, stamp, reposition, started_at, empty_sink_checkpoint }: ResumeLeaseUpdate,
     ) {
+        self.sink.on_resumed(stamp, checkpoint.is_none());
         self.checkpointer.resume(checkpoint, reposition);
-        self.sink.on_resumed(stamp, is_row_foreign);
         self.sink.started_at = started_at;
         self.sink.empty_sink_checkpoint = empty_sink_checkpoint;
     }

@@ -53,9 +53,10 @@ pub(crate) struct SinkPositionTracker {
     required_stamp: Option<PositionOrder>,
     /// The last record that became a dead letter.
     last_dead_letter: Option<PositionOrder>,
-    /// Whether the row's checkpoint differs from the position at which reading started, because the consumer reached
-    /// that checkpoint without this sink. This holds until a record is settled.
-    is_row_foreign: bool,
+    /// Whether the row's checkpoint differs from the position at which reading started, so that it must not get a
+    /// stamp: the consumer reached that checkpoint without this sink, or the shard has opened at its end. This holds
+    /// until a record is settled.
+    keeps_checkpoint: bool,
     /// The `settled_stamp` that the row had when the lease was taken.
     inherited_settled_stamp: Option<PositionOrder>,
     /// See [`Marks::empty_sink_checkpoint`].
@@ -91,15 +92,15 @@ impl SinkPositionTracker {
     }
 
     /// Records the resume decision: a sink whose position has this `stamp` contains every record before the start.
-    /// `is_row_foreign` means that the row keeps a checkpoint that this sink has never reached.
-    pub(super) fn on_resumed(&mut self, stamp: PositionOrder, is_row_foreign: bool) {
-        (self.required_stamp, self.is_row_foreign, self.is_tentative) = (Some(stamp), is_row_foreign, false);
+    /// `keeps_checkpoint` means that the row's checkpoint is not set to that start.
+    pub(super) fn on_resumed(&mut self, stamp: PositionOrder, keeps_checkpoint: bool) {
+        (self.required_stamp, self.keeps_checkpoint, self.is_tentative) = (Some(stamp), keeps_checkpoint, false);
     }
 
     /// Resets the state after a seek or a forced start. The sink does not need any record before `checkpoint`, so this
     /// drops the required stamp, which identifies the position that the sink had to hold.
     pub(crate) fn on_repositioned(&mut self, checkpoint: &Checkpoint) {
-        (self.required_stamp, self.is_row_foreign, self.has_end) =
+        (self.required_stamp, self.keeps_checkpoint, self.has_end) =
             ((!checkpoint.is_end()).then_some(PositionOrder::NONE), false, false);
         (self.started_at, self.is_tentative) = (self.started_at.and(checkpoint.time()), false);
         self.empty_sink_checkpoint = None;
@@ -153,8 +154,7 @@ impl SinkPositionTracker {
     /// `checkpoint`. `HAS_WRITTEN` matches no position, and only states that a sink has written.
     ///
     /// `next` is the first record that the checkpoint does not cover. `is_first` means that the checkpoint covers no
-    /// record of this generation. `is_row_foreign` means that the consumer reached the row's checkpoint without this
-    /// sink.
+    /// record of this generation.
     pub(super) fn settled_stamp(
         &self,
         checkpoint: &Checkpoint,
@@ -163,7 +163,7 @@ impl SinkPositionTracker {
     ) -> Option<PositionOrder> {
         match self.required_stamp? {
             required if checkpoint.is_end() => Some(required),
-            _ if is_first && self.is_row_foreign => {
+            _ if is_first && self.keeps_checkpoint => {
                 (self.inherited_settled_stamp > Some(PositionOrder::NONE)).then_some(HAS_WRITTEN)
             }
             required if required < next => Some(required),
