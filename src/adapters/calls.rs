@@ -261,7 +261,7 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                     };
                     match result {
                         Ok(value) => {
-                            delivery.on_call_success(self.starter.step_id);
+                            delivery.handle().on_call_success(self.starter.step_id);
                             self.on_success(&mut delivery, attempt.retry_state.take());
                             delivery
                                 .set_shuffled(queue.is_none() && self.executor.dispatcher.keys.may_reorder(&delivery));

@@ -106,11 +106,9 @@ impl ShardRange {
 
     /// Returns the shard and the ID of the last record, so that a commit can wait for the checkpoint.
     fn ack(self) -> (Arc<Shard>, Vec<RecordId>) {
-        let Self { shard, hold, last, records, delivered_at, verdicts, .. } = self;
+        let Self { shard, hold, last, records, verdicts, .. } = self;
         drop(verdicts);
-        if shard.context.breaker.awaits_success() {
-            shard.context.on_sink_success(ObservedSuccess::Ack(delivered_at));
-        }
+        shard.context.on_sink_success(ObservedSuccess::Ack);
         if let Some(hold) = hold {
             shard.settle_set(hold, last.0, records);
         }

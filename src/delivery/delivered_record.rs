@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
 };
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Duration;
 
 use crate::{
     config::{
@@ -210,7 +210,7 @@ impl DeliveredRecord {
     /// Marks this delivery as settled, but does not settle the record in its shard.
     ///
     /// A part is removed from its record's open parts. If a whole record has failed before, its recovery is reported to
-    /// the watchdog. A keyed step that tracks the outcome is notified.
+    /// the breaker. A keyed step that tracks the outcome is notified.
     #[inline]
     pub(super) fn mark_settled(&mut self) {
         self.settled = true;
@@ -227,7 +227,7 @@ impl DeliveredRecord {
     #[cold]
     pub(super) fn report_recovery(&self) {
         if self.attempts > 1 {
-            lock(&self.handle.state.context.watchdog.recoveries).record_recovery(Instant::now());
+            self.handle.state.context.breaker.on_retry_succeeded();
         }
     }
 
@@ -245,30 +245,20 @@ impl DeliveredRecord {
     /// success of the user code upstream of that `stage`, and can therefore end an outage of that code.
     #[inline]
     pub(super) fn on_stage_reached(&self, stage: ResequenceStage) {
-        let context = &self.handle.state.context;
-        if context.breaker.awaits_success() {
-            context.on_sink_success(ObservedSuccess::ReachedStage(stage, self.delivered_at));
-        }
-    }
-
-    #[inline]
-    pub(super) fn on_ack(&self) {
-        if self.handle.state.context.breaker.awaits_success() {
-            self.report_ack();
-        }
+        self.handle.state.context.on_sink_success(ObservedSuccess::ReachedStage(stage));
     }
 
     /// Reports an acknowledgement to the breaker as a success of the function that failed the record before, and of the
-    /// code that settles by hand. This is the slow path of `on_ack`.
-    #[cold]
-    fn report_ack(&self) {
+    /// code that settles by hand.
+    #[inline]
+    pub(super) fn on_ack(&self) {
         let context = &self.handle.state.context;
         // Credit the function that failed the record too: its step may have been replaced since, and would then never
         // report a success.
         if let Some(history) = self.history {
-            context.on_sink_success(ObservedSuccess::Call(history.function, self.delivered_at));
+            context.on_sink_success(ObservedSuccess::Call(history.function));
         }
-        context.on_sink_success(ObservedSuccess::Ack(self.delivered_at));
+        context.on_sink_success(ObservedSuccess::Ack);
     }
 
     /// Nacks the delivery when the caller does not name the function that failed: either the user nacks by hand, or the
@@ -313,8 +303,7 @@ impl DeliveredRecord {
             && let Disposition::Redeliver(delay) = &mut decided
         {
             let context = &self.handle.state.context;
-            let retries_help = lock(&context.watchdog.recoveries).has_recent(Instant::now());
-            *delay = context.breaker.jittered_delay(self.attempts, &context.settings.retries, retries_help);
+            *delay = context.breaker.jittered_delay(self.attempts, &context.settings.retries);
         }
         if let Some(blocked) =
             self.in_place_disposition(nack, decided, location).filter(|in_place| !in_place.is_local())

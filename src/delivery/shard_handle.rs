@@ -15,7 +15,7 @@ use crate::{
         state::{
             failures::{
                 probes::DeliveryFilter,
-                successes::{FailureTick, ObservedSuccess, UserFunction},
+                successes::{ObservedSuccess, UserFunction},
             },
             progress::{
                 assignment::{Assignment, AssignmentStatus},
@@ -167,14 +167,10 @@ impl ShardHandle {
         }
     }
 
-    /// Reports a successful call of `step` to the breaker. Without a `start_tick`, the call counts as just started.
+    /// Reports a successful call of `step` to the breaker. That may end a pause (B2).
     #[inline]
-    pub(crate) fn on_call_success(&self, step: StepId, start_tick: Option<FailureTick>) {
-        let context = &self.state.context;
-        if context.breaker.awaits_success() {
-            let start_tick = start_tick.unwrap_or_else(|| context.breaker.current_tick());
-            context.on_sink_success(ObservedSuccess::Call(UserFunction::Step(step), start_tick));
-        }
+    pub(crate) fn on_call_success(&self, step: StepId) {
+        self.state.context.on_sink_success(ObservedSuccess::Call(UserFunction::Step(step)));
     }
 
     /// Returns whether the function of `step` has failed since its last success.

@@ -188,7 +188,7 @@ impl<T> CurrentCall<T> {
 /// the call get no report, because their records may go to a different sink.
 pub(super) fn report_success<T>(step: StepId, written: &[Delivery<T>]) {
     let runs = written.chunk_by(|one, next| one.handle().shares_subscription(next.handle()));
-    runs.filter_map(<[_]>::last).for_each(|delivery| delivery.handle().on_call_success(step, None));
+    runs.filter_map(<[_]>::last).for_each(|delivery| delivery.handle().on_call_success(step));
 }
 
 fn is_one_record<T>(sub_batch: &Batch<T>) -> bool {

@@ -300,7 +300,7 @@ impl<T> SubBatches<T> {
     fn end_trial(&mut self, trial: Batch<T>, outcome: TrialOutcome) {
         let retry = self.retry.as_mut().filter(|_| outcome == TrialOutcome::Succeeded);
         if let Some((_, delay)) = retry {
-            trial.deliveries.first().inspect(|first| first.handle().on_call_success(self.step, None));
+            trial.deliveries.first().inspect(|first| first.handle().on_call_success(self.step));
             *delay = None;
         }
         if let Some(trials) = &mut self.trials {

@@ -66,7 +66,7 @@ pub(crate) fn call_guarded<T, R>(
 ) -> Result<R, CaughtPanic> {
     match poll_scope::with_cleared_scope(|| catch_unwind(AssertUnwindSafe(call))) {
         Ok(result) => {
-            delivery.handle().on_call_success(step, None);
+            delivery.handle().on_call_success(step);
             Ok(result)
         }
         Err(panic) => Err(CaughtPanic { step, reason: panic_reason(delivery, None, panic) }),

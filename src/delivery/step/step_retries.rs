@@ -4,9 +4,7 @@
 use crate::{
     config::redelivery::NackReason,
     delivery::{delivered_record::BackoffKind, record::Delivery, step::overload::OverloadBackoff},
-    engine::state::{
-        failures::check::UncheckedAttempts, progress::stage::StepId, watchdog::failed_records::AttemptFailure,
-    },
+    engine::state::{failures::check::UncheckedAttempts, watchdog::failed_records::AttemptFailure},
 };
 
 impl<T> Delivery<T> {
@@ -16,20 +14,12 @@ impl<T> Delivery<T> {
         self.handle().state.on_attempt_failed(self.handle().record_id, &failure, false);
     }
 
-    /// Reports to the circuit breaker that the function of `step` has succeeded for this delivery, which may end a
-    /// pause (B2).
-    #[inline]
-    pub(crate) fn on_call_success(&self, step: StepId) {
-        self.handle().on_call_success(step, Some(self.acker.delivered.delivered_at));
-    }
-
     /// Reports to the watchdog that a call has succeeded for a part that may have failed in the same step before.
     ///
     /// Does nothing for a whole record, whose failures are cleared when it is settled.
     pub(crate) fn on_part_recovered(&self) {
         if let Some(part) = self.acker.delivered.part_id() {
             self.handle().state.on_part_recovered(self.handle().record_id, part);
-            self.acker.delivered.report_recovery();
         }
     }
 
@@ -71,14 +61,11 @@ impl SavedAttempts {
         }
     }
 
-    /// Reports the recovery to the watchdog, and restores the delivery's saved state. Call this once a
+    /// Reports the recovery, and restores the delivery's saved state. Call this once a
     /// retry has succeeded.
     pub(crate) fn restore<T>(self, delivery: &mut Delivery<T>) {
-        if delivery.is_part() {
-            delivery.on_part_recovered();
-        } else {
-            delivery.acker.delivered.report_recovery();
-        }
+        delivery.on_part_recovered();
+        delivery.acker.delivered.report_recovery();
         let delivered = &mut *delivery.acker.delivered;
         (delivered.attempts, delivered.is_redelivery) = (self.attempts, self.is_redelivery);
         delivered.unchecked = self.unchecked;

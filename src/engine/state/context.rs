@@ -343,10 +343,15 @@ impl SubscriptionContext {
 
     /// Reports a success to the circuit breaker, which may end an outage (B2). If it does, wakes the stream so that
     /// delivery resumes.
-    ///
-    /// Call this only while [`SharedBreaker::awaits_success`] returns `true`.
-    #[cold]
+    #[inline]
     pub(crate) fn on_sink_success(&self, success: ObservedSuccess) {
+        if self.breaker.awaits_success() {
+            self.end_failure_streaks(success);
+        }
+    }
+
+    #[cold]
+    fn end_failure_streaks(&self, success: ObservedSuccess) {
         let was_limited = self.delivery_filter(Instant::now()) != DeliveryFilter::ALL;
         if let Some(lasted) = self.breaker.on_success(success) {
             self.log_sink_recovery(lasted);

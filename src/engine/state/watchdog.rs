@@ -8,9 +8,8 @@
 //! - [`calls`] detects that a shard's calls have stopped completing.
 //! - [`watch`] combines these four for one shard, and derives the inputs of the assessment.
 //! - [`overloads`] tracks the records that an overloaded sink refuses.
-//! - [`retry_recoveries`] detects that many records succeed only on a retry.
 //! - [`chunk_calls`] tracks the running calls for chunks.
-//! - [`subscription_watch`] combines these three with the other subscription-wide state.
+//! - [`subscription_watch`] combines these two with the other subscription-wide state.
 //! - [`lag_trend`] detects that the subscription keeps falling behind an overloaded sink.
 //!
 //! **The watchdog works by sampling, so it adds almost no cost to an ack.** Only failures and waits are reported to it.
@@ -46,7 +45,6 @@ pub(crate) mod failed_records;
 pub(crate) mod lag_trend;
 pub(crate) mod overloads;
 pub(crate) mod rejections;
-pub(crate) mod retry_recoveries;
 pub(crate) mod subscription_watch;
 pub(crate) mod waits;
 pub(crate) mod watch;

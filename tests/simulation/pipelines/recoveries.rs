@@ -126,7 +126,7 @@ async fn the_acks_of_a_slow_sink_do_not_show_that_the_lookup_before_it_works() {
 
 // B2
 #[tokio::test(start_paused = true)]
-async fn the_success_of_a_call_from_before_an_outage_does_not_end_it() {
+async fn the_success_of_a_call_from_before_an_outage_ends_its_pause_only_until_the_next_failure() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 50);
     let records = harness.instance("me").subscribe(limited()).await;
@@ -139,7 +139,8 @@ async fn the_success_of_a_call_from_before_an_outage_does_not_end_it() {
         Ok(())
     });
     let failure = during(handled, harness.until(30_000).then(async |()| stats.snapshot().sink_failure)).await.unwrap();
-    assert_eq!((failure.is_paused, failure.lasted.as_secs()), (true, 30));
+    assert!(failure.is_paused && failure.lasted >= seconds(9), "{failure:?}");
+    assert!(dead(&harness).is_empty());
 }
 
 // B3

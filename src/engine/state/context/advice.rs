@@ -31,7 +31,6 @@ pub(super) struct GivenAdvice {
     reserved_slot: AtomicBool,
     dropped_parts: AtomicBool,
     closed_early: AtomicBool,
-    overload: AtomicBool,
     unknown_first_start: AtomicBool,
 }
 
@@ -64,15 +63,6 @@ impl SubscriptionContext {
             self.small_reads => warn, %shard, ?behind, read_limit = self.read_limit(),
             "the shard falls behind while every read returns all the records it asked for, which is one batch: use \
              larger batches, or let reads ask for more than a batch with `keep_read_limit` (logged once)"
-        );
-    }
-
-    pub(crate) fn warn_of_unreported_overload(&self, error: &str) {
-        log_once!(
-            self.overload => warn, ?error,
-            "records exhaust their attempts while many others succeed at a retry: if the sink refuses what exceeds its \
-             limit, answer with `HandlerError::overloaded` in `handle` or `map_retrying`, or with \
-             `BatchFailures::overloaded` in `process`, which use no attempt (logged once)"
         );
     }
 

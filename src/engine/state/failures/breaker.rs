@@ -48,12 +48,12 @@ pub(crate) enum AttemptVerdict {
 }
 
 /// Decides whether delivery pauses, and whether a failed attempt counts towards `max_attempts`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Breaker {
     retries: RetrySettings,
     patience: Duration,
     seed: u64,
-    clock: FailureTick,
+    pub(super) clock: FailureTick,
     /// One streak for each function that has failed since its last success, the oldest first.
     streaks: Vec<FunctionFailureStreak>,
     /// The probe schedule. `Some` while the breaker is open.
@@ -67,22 +67,7 @@ pub(crate) struct Breaker {
 
 impl Breaker {
     pub(super) fn new(settings: &Settings, seed: u64) -> Self {
-        let (clock, streaks, probes, check, checked_at, recovered_at) = Default::default();
-        Self {
-            retries: settings.retries.clone(),
-            patience: settings.patience,
-            seed,
-            clock,
-            streaks,
-            probes,
-            check,
-            checked_at,
-            recovered_at,
-        }
-    }
-
-    pub(super) fn clock(&self) -> FailureTick {
-        self.clock
+        Self { retries: settings.retries.clone(), patience: settings.patience, seed, ..Self::default() }
     }
 
     /// Records a failed attempt in the breaker and in the record's `history`, and opens the breaker if that is due.
@@ -110,7 +95,7 @@ impl Breaker {
             streak.count_new_record(now);
         }
         if streak.record(attempt.symptom, culprit, reason, now) || is_down {
-            streak.open(tick, now);
+            streak.opened.get_or_insert(tick);
         }
         let until_probe = streak.is_open().then(|| {
             self.probes.get_or_insert_with(|| OutageProbes::new(self.seed ^ tick.0, now)).on_failure(is_down, now)
@@ -180,10 +165,10 @@ impl Breaker {
     /// Records a success, and ends the failure streaks that it disproves. If this ends an outage, returns how long the
     /// sink was failing.
     pub(super) fn on_success(&mut self, success: ObservedSuccess, now: Instant) -> Option<Duration> {
-        let is_over = |streak: &mut FunctionFailureStreak| match success.start_tick_for(streak.function) {
-            Some(start_tick) => streak.is_ended_by(start_tick, now),
-            // Records are being acknowledged without this function, so it may never be called again.
-            None => matches!(success, ObservedSuccess::Ack(_)) && now - streak.failed_at > FAILURE_RETENTION,
+        let is_over = |streak: &mut FunctionFailureStreak| {
+            // If records are acknowledged without this function, it may never be called again.
+            success.is_of(streak.function)
+                || matches!(success, ObservedSuccess::Ack) && now - streak.failed_at > FAILURE_RETENTION
         };
         let has_check = self.retries.sink_check.is_some();
         let outages =
@@ -309,7 +294,7 @@ mod tests {
         let mut breaker = breaker(RetrySettings { sink_check, ..RetrySettings::default() });
         let (mut now, mut call, mut verdicts) = (Instant::now(), None, Vec::new());
         for event in events.chars() {
-            let start_tick = breaker.clock();
+            let start_tick = breaker.clock;
             let mut fail = |attempt| fail_new(&mut breaker, attempt, now);
             match event {
                 'f' => verdicts.push(fail(FailedAttempt { start_tick, ..NACK })),
@@ -317,7 +302,7 @@ mod tests {
                 'h' => verdicts.push(fail(NACK)),
                 't' => (0..10).for_each(|_| drop(fail(NACK))),
                 'p' => (0..10).for_each(|_| drop(fail(FailedAttempt { symptom: FailureSymptom::Panic, ..NACK }))),
-                's' => _ = breaker.on_success(ObservedSuccess::Ack(start_tick), now),
+                's' => _ = breaker.on_success(ObservedSuccess::Ack, now),
                 '(' => call = breaker.start_check(now),
                 '+' => _ = breaker.on_checked(&call.take().unwrap(), Ok(()), now),
                 '-' => _ = breaker.on_checked(&call.take().unwrap(), Err(NackReason::Nacked), now),
@@ -404,10 +389,10 @@ mod tests {
         }
         // The success, its second, and whether the breaker is open after it.
         let table = [
-            (ObservedSuccess::Call(lookup, FailureTick(2)), 1, true),
-            (ObservedSuccess::Ack(FailureTick(2)), 60, true),
-            (ObservedSuccess::Call(lookup, FailureTick(2)), 61, true),
-            (ObservedSuccess::Ack(FailureTick(2)), 61, false),
+            (ObservedSuccess::Call(lookup), 1, true),
+            (ObservedSuccess::Ack, 60, true),
+            (ObservedSuccess::Call(lookup), 61, true),
+            (ObservedSuccess::Ack, 61, false),
         ];
         for (success, second, is_open) in table {
             breaker.on_success(success, start + Duration::from_secs(second));

@@ -14,23 +14,27 @@ use crate::{config::redelivery::RetrySettings, util::backoff::Jitter};
 /// The first attempt whose retry delay is jittered.
 const FIRST_JITTERED_ATTEMPT: u32 = 3;
 
+/// For how long a success at a retry shows that retries help.
+const RECOVERY_WINDOW: Duration = Duration::from_mins(2);
+
 /// Computes jittered retry delays, and aligns the retries of records that keep failing.
 #[derive(Debug, Default)]
 pub(crate) struct JitteredBackoff {
     /// When the next round of synchronized retries is due.
     next_round_at: Option<Instant>,
+    /// When a record last succeeded at a retry.
+    pub(super) recovered_at: Option<Instant>,
 }
 
 impl JitteredBackoff {
     /// Returns the delay before the next attempt of a record that has failed `attempts` times.
     ///
-    /// `has_recent_recovery` is whether any record has recently succeeded on a retry. If not, a record whose backoff
-    /// has stopped growing joins the next synchronized round instead of getting jitter.
+    /// Unless some record has recently succeeded at a retry, a record whose backoff has stopped growing joins the next
+    /// synchronized round instead of getting jitter.
     pub(crate) fn delay_after(
         &mut self,
         attempts: u32,
         (retries, jitter): (&RetrySettings, &Jitter),
-        has_recent_recovery: bool,
         now: Instant,
     ) -> Duration {
         let base_delay = retries.backoff(attempts);
@@ -38,7 +42,7 @@ impl JitteredBackoff {
             return base_delay;
         }
         let has_stopped_growing = attempts > FIRST_JITTERED_ATTEMPT && retries.backoff(attempts - 1) == base_delay;
-        let delay = if has_stopped_growing && !has_recent_recovery {
+        let delay = if has_stopped_growing && self.recovered_at.is_none_or(|at| now - at > RECOVERY_WINDOW) {
             self.delay_until_round(base_delay, now)
         } else {
             jitter.equal_jitter(base_delay)
@@ -81,7 +85,8 @@ mod tests {
             let mut due: BTreeSet<_> = (0..50).map(|record| (start, 1, record)).collect();
             while due.first().unwrap().0 < start + Duration::from_mins(4) {
                 let (now, attempts, record) = due.pop_first().unwrap();
-                let pause = pauses.delay_after(attempts, (&retries, &jitter), retries_help, now);
+                pauses.recovered_at = retries_help.then_some(now);
+                let pause = pauses.delay_after(attempts, (&retries, &jitter), now);
                 let usual = retries.backoff(attempts);
                 assert!(usual / 2 <= pause && pause <= usual, "{pause:?} after {attempts} attempts");
                 due.insert((now + pause, attempts + 1, record));

@@ -104,8 +104,12 @@ impl SharedBreaker {
     }
 
     /// Returns the jittered delay before a record's next attempt. See [`JitteredBackoff::delay_after`].
-    pub(crate) fn jittered_delay(&self, attempts: u32, retries: &RetrySettings, has_recent_recovery: bool) -> Duration {
-        lock(&self.backoff).delay_after(attempts, (retries, &self.jitter), has_recent_recovery, Instant::now())
+    pub(crate) fn jittered_delay(&self, attempts: u32, retries: &RetrySettings) -> Duration {
+        lock(&self.backoff).delay_after(attempts, (retries, &self.jitter), Instant::now())
+    }
+
+    pub(crate) fn on_retry_succeeded(&self) {
+        lock(&self.backoff).recovered_at = Some(Instant::now());
     }
 
     pub(crate) fn on_success(&self, success: ObservedSuccess) -> Option<Duration> {
@@ -122,7 +126,7 @@ impl SharedBreaker {
         let mut breaker = lock(&self.breaker);
         let result = change(&mut breaker);
         self.awaits_success.store(breaker.awaits_success(), Relaxed);
-        self.clock.store(breaker.clock().0, Relaxed);
+        self.clock.store(breaker.clock.0, Relaxed);
         result
     }
 

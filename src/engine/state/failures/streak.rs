@@ -62,8 +62,8 @@ pub(super) struct FunctionFailureStreak {
     reason: NackReason,
     last_symptom: FailureSymptom,
     is_declared: bool,
-    /// The tick and time of the failure that opened the circuit breaker, if any.
-    opened: Option<(FailureTick, Instant)>,
+    /// The tick of the failure that opened the circuit breaker, if any.
+    pub(super) opened: Option<FailureTick>,
 }
 
 /// Adds `culprit` unless it is listed or the list is full, and returns the length of the list.
@@ -126,15 +126,11 @@ impl FunctionFailureStreak {
         self.new_record_failed_at = now;
     }
 
-    pub(super) fn open(&mut self, tick: FailureTick, now: Instant) {
-        self.opened.get_or_insert((tick, now));
-    }
-
     /// Ends a pause that has begun by `start_tick`, when the check started, and counts towards the next one from zero.
     /// The check knows neither of an outage that the handler reports, nor of a broken process.
     pub(super) fn on_check_passed(&mut self, start_tick: FailureTick) {
         let is_answered = self.last_symptom != FailureSymptom::Unavailable && !self.may_be_broken();
-        if self.opened.take_if(|(tick, _)| is_answered && *tick <= start_tick).is_some() {
+        if self.opened.take_if(|tick| is_answered && *tick <= start_tick).is_some() {
             self.failed.clear();
             self.records_in_sets = 0;
             self.is_declared = false;
@@ -184,14 +180,6 @@ impl FunctionFailureStreak {
         self.broken_at.is_some_and(|at| now - at >= PANIC_GRACE_PERIOD)
     }
 
-    /// Returns whether a successful call that started at `start_tick` ends the streak.
-    ///
-    /// Once the breaker has been open for `SAME_CALL_WINDOW` (one second), only a call that started after it opened
-    /// does. Until then any success ends the streak, because among concurrent calls the failures often finish first.
-    pub(super) fn is_ended_by(&self, start_tick: FailureTick, now: Instant) -> bool {
-        self.opened.is_none_or(|(tick, at)| start_tick >= tick || now - at < SAME_CALL_WINDOW)
-    }
-
     /// Describes the streak as a [`SinkFailure`] if it pauses delivery, or if many records have failed over more than a
     /// single call. With no records in flight, it is reported only for `FAILURE_RETENTION` after its last failure.
     pub(super) fn sink_failure(&self, has_unsettled: bool, has_check: bool, now: Instant) -> Option<SinkFailure> {
@@ -216,19 +204,6 @@ mod tests {
 
     fn streak(now: Instant) -> FunctionFailureStreak {
         FunctionFailureStreak::new(UserFunction::Step(StepId::unique()), FailureTick(1), now)
-    }
-
-    // B2
-    #[test]
-    fn an_older_call_ends_an_outage_only_in_its_first_second() {
-        let start = Instant::now();
-        let mut streak = streak(start);
-        streak.open(FailureTick(5), start);
-        // When the call began, the milliseconds since the failure, and whether its success ends the outage.
-        for (began, millis, ends) in [(4, 999, true), (4, 1_000, false), (5, 1_000, true)] {
-            let now = start + Duration::from_millis(millis);
-            assert_eq!(streak.is_ended_by(FailureTick(began), now), ends, "{began}, {millis}");
-        }
     }
 
     // A15

@@ -1,12 +1,11 @@
 //! Defines which successes end a function's streak of failures, and so its pause (B2). The logic is pure.
 //!
-//! **Only a success of the same function does, in a call that started after the failure in question.** To order calls
-//! and failures, a subscription counts its failures on a logical clock, and each attempt records the
-//! [`FailureTick`] at which it starts.
+//! **Only a success of the same function does.** It may come from a call that started before the failures. That costs
+//! no attempt, because no success decides whether one counts, and the next failures start a new pause.
 //!
 //! **The library can observe only the calls that it makes itself.** All other user code counts as one
-//! [`UserFunction::ManuallySettlingCode`] per stage. Its call for a record is taken to start at the delivery, which is
-//! the earliest possible time. The call has succeeded once the whole record reaches a later stage or is acknowledged.
+//! [`UserFunction::ManuallySettlingCode`] per stage. Its call for a record has succeeded once the whole record reaches
+//! a later stage or is acknowledged.
 
 use crate::engine::state::progress::stage::{ResequenceStage, StepId};
 
@@ -24,33 +23,29 @@ pub(crate) enum UserFunction {
     ManuallySettlingCode(ResequenceStage),
 }
 
-/// A success reported to the breaker. Each variant holds the earliest tick at which the successful call can have
-/// started.
+/// A success reported to the breaker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ObservedSuccess {
     /// A call of this function succeeded.
-    Call(UserFunction, FailureTick),
+    Call(UserFunction),
     /// A whole record reached this stage.
-    ReachedStage(ResequenceStage, FailureTick),
+    ReachedStage(ResequenceStage),
     /// A whole record or an `AckSet` was acknowledged.
-    Ack(FailureTick),
+    Ack,
 }
 
 impl ObservedSuccess {
-    /// Returns the tick at which the call started if this counts as a success of `function`, and `None` otherwise. Only
-    /// a call that started after a failure shows that the function works again.
+    /// Returns whether this counts as a success of `function`.
     ///
     /// `UserFunction::ManuallySettlingCode` is the user's code that settles deliveries manually. An arrival at a
     /// resequencing stage is a success of that code in all earlier stages, and an ack is a success of that code in
     /// every stage.
-    pub(super) fn start_tick_for(self, function: UserFunction) -> Option<FailureTick> {
+    pub(super) fn is_of(self, function: UserFunction) -> bool {
         match (self, function) {
-            (Self::Call(own, start_tick), _) if own == function => Some(start_tick),
-            (Self::ReachedStage(reached, start_tick), UserFunction::ManuallySettlingCode(stage)) if stage < reached => {
-                Some(start_tick)
-            }
-            (Self::Ack(start_tick), UserFunction::ManuallySettlingCode(_)) => Some(start_tick),
-            _ => None,
+            (Self::Call(own), _) => own == function,
+            (Self::ReachedStage(reached), UserFunction::ManuallySettlingCode(stage)) => stage < reached,
+            (Self::Ack, UserFunction::ManuallySettlingCode(_)) => true,
+            (_, UserFunction::Step(_)) => false,
         }
     }
 }
@@ -80,17 +75,13 @@ mod tests {
             UserFunction::ManuallySettlingCode(ResequenceStage::SINK),
         ];
         let table = [
-            (ObservedSuccess::Call(lookup, FailureTick(7)), [true, false, false, false]),
-            (ObservedSuccess::Call(write, FailureTick(7)), [false, true, false, false]),
-            (ObservedSuccess::ReachedStage(ResequenceStage::SINK, FailureTick(7)), [false, false, true, false]),
-            (ObservedSuccess::Ack(FailureTick(7)), [false, false, true, true]),
+            (ObservedSuccess::Call(lookup), [true, false, false, false]),
+            (ObservedSuccess::Call(write), [false, true, false, false]),
+            (ObservedSuccess::ReachedStage(ResequenceStage::SINK), [false, false, true, false]),
+            (ObservedSuccess::Ack, [false, false, true, true]),
         ];
         for (success, expected) in table {
-            assert_eq!(
-                functions.map(|function| success.start_tick_for(function) == Some(FailureTick(7))),
-                expected,
-                "{success:?}"
-            );
+            assert_eq!(functions.map(|function| success.is_of(function)), expected, "{success:?}");
         }
     }
 }

@@ -71,12 +71,9 @@ impl Shard {
                 .then(|| inner.watch.on_given_up(record_id, &record.reason, &inner.tracker, Instant::now()));
             (disposition, run.flatten())
         });
-        let is_exhausted =
-            matches!(disposition, Disposition::DeadLetter | Disposition::YieldInError) && nack.symptom().is_some();
-        let may_be_overload = is_exhausted && self.on_attempts_exhausted(record_id, &record.reason);
         self.enqueue(record, disposition);
         if let Some(run) = run {
-            self.on_rejection_run(&run, may_be_overload);
+            self.on_rejection_run(&run);
         }
         disposition
     }

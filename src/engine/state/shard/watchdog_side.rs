@@ -97,20 +97,6 @@ impl Shard {
         lock(&self.context.watchdog.overloads).has_any(now)
     }
 
-    /// Records that a record has exhausted its attempts. Returns whether the failures suggest an overload that the sink
-    /// did not report, and logs a warning if so.
-    pub(super) fn on_attempts_exhausted(&self, record_id: RecordId, reason: &NackReason) -> bool {
-        let Some((_, delivered_at)) = self.with_lock(|inner| inner.tracker.unsettled_record(record_id)) else {
-            return false;
-        };
-        let now = Instant::now();
-        let may_be_overload = lock(&self.context.watchdog.recoveries).record_exhausted(now - delivered_at, now);
-        if may_be_overload {
-            self.context.warn_of_unreported_overload(&reason.redacted());
-        }
-        may_be_overload
-    }
-
     /// Records that a part has succeeded in the step in which it may have failed earlier.
     pub(crate) fn on_part_recovered(&self, record_id: RecordId, part: u64) {
         self.with_lock(|inner| inner.watch.failed_records.on_part_recovered(record_id, part, Instant::now()));
@@ -134,15 +120,10 @@ impl Shard {
 
     /// Logs a warning about a run of rejections, in which nearly all consecutive records of the shard were given up.
     /// Ends the subscription if the runs of all shards together have reached `stop_after_rejections` (A13).
-    /// `may_be_overload` only selects the log message.
-    pub(super) fn on_rejection_run(&self, run: &RejectionRun, may_be_overload: bool) {
+    pub(super) fn on_rejection_run(&self, run: &RejectionRun) {
         let (context, records, error) = (&self.context, run.records, run.reason.redacted());
-        let message = if may_be_overload {
-            "nearly all records are given up: others succeed at a retry, so the sink may be at its limit. If the \
-             error is no refusal, look for a bug or a new format of the records"
-        } else {
-            "nearly all records are given up: look for a mistake in the program or a changed schema"
-        };
+        let message = "nearly all records are given up: look for a mistake in the program or a changed schema. If the \
+                       error is that of a rate limit, answer it with `overloaded`, which uses no attempt";
         log_failure!(
             context.warnings.severity(WarningCause::for_message(message).with_reason(&error)),
             stream = %context.stream, consumer = %context.consumer, shard = %self.id, records, ?error, "{message}"

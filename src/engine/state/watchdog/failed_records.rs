@@ -196,7 +196,8 @@ impl FailedRecords {
             let carried = self.carried_over.take_if(is_same).map(|carried| carried.history);
             carried
                 .or_else(|| {
-                    before.map(|(before, _)| AttemptHistory { dead_letter_pending_since: None, ..before.clone() })
+                    let (reason, dead_letter_pending_since) = (failure.reason.clone(), None);
+                    before.map(|(before, _)| AttemptHistory { reason, dead_letter_pending_since, ..before.clone() })
                 })
                 .unwrap_or_else(|| AttemptHistory::new(now, epoch))
         };
@@ -476,6 +477,23 @@ mod tests {
             failed.end_generation(&tracker, epoch, at(second + 4));
             tracker.start_generation();
         }
+    }
+
+    // L10
+    #[test]
+    fn a_record_continues_the_timer_of_one_that_was_given_up_but_not_its_reason() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        let [first, next] = ["a", "b"].map(|number| deliver(&mut tracker, number));
+        let reason = NackReason::from_message("no such user");
+        for second in [0, 1] {
+            failed.on_failure((first, 1), &AttemptFailure::without_delay(&reason), &tracker, at(second));
+        }
+        failed.mark_given_up(first, &tracker);
+        failed.on_failure((next, 1), &AttemptFailure::without_delay(&NackReason::Dropped), &tracker, at(2));
+        let failure = failed.last_failure(next, at(3)).unwrap();
+        assert_eq!((failure.reason.redacted(), seconds(Some(failure))), ("dropped".to_owned(), Some(3)));
     }
 
     // L10

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use super::{chunk_calls::RunningChunkCalls, overloads::OverloadTracker, retry_recoveries::RetryRecoveries};
+use super::{chunk_calls::RunningChunkCalls, overloads::OverloadTracker};
 use crate::{error::KinesisError, util::mutex::lock};
 
 #[derive(Debug, Default)]
@@ -14,7 +14,6 @@ pub(crate) struct SubscriptionWatchdogState {
     intended_waits: Mutex<IntendedWaits>,
     /// The records that an overloaded sink refuses. Never lock a shard while holding this lock.
     pub(crate) overloads: Mutex<OverloadTracker>,
-    pub(crate) recoveries: Mutex<RetryRecoveries>,
     pub(crate) chunk_calls: RunningChunkCalls,
     /// Whether, at the last check, some shard had been unable to deliver its buffered records for a long time.
     pub(crate) is_delivery_blocked: AtomicBool,

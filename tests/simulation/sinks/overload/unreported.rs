@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{BUCKET, Program, Service, backlog, readme};
@@ -10,7 +9,7 @@ use crate::{
     BatchFailures, DeliveryStreamExt,
     simulation::{
         model::{
-            harness::{CapturedLogs, down_during, horizon, seconds, works},
+            harness::{CapturedLogs, down_during, horizon, seconds},
             limit::Limit,
         },
         pipelines::steps::{items, run_for, split, to_end},
@@ -58,49 +57,26 @@ async fn only_handle_without_max_attempts_draws_its_pauses_and_only_from_the_thi
 
 // B13, A13
 #[tokio::test(start_paused = true)]
-#[ignore = "slow"]
-async fn one_warning_names_overloaded_and_none_blames_the_schema() {
-    for program in sampled(2, [Program::Handle, Program::MapRetrying, Program::Process]) {
-        for parts in [1, 4] {
-            let logs = CapturedLogs::new();
-            let harness = backlog(4, 1_200 / parts);
-            let service = Service { is_reported: false, ..Service::new(Limit::Items { per_second: 50, burst: 50 }) };
-            let records = items(
-                harness.instance("me").subscribe(horizon().max_attempts(5).dead_letter("dead").sink_check(works)).await,
-            );
-            run_for(100, service.run(program, if parts > 1 { split(records, parts) } else { records })).await;
-            assert!(dead(&harness).len() > 20);
-            let lines = [logs.with("overloaded").len(), logs.with("schema").len()];
-            assert_eq!(lines, [1, 0], "{program:?}, {parts} parts");
-            // The tasks end before the captured logs, whose spans they hold.
-            sleep(seconds(30)).await;
-        }
-    }
-}
-
-// B13, A13
-#[tokio::test(start_paused = true)]
-async fn bad_records_after_an_outage_are_not_taken_for_overload() {
-    let logs = CapturedLogs::new();
+async fn bad_records_after_an_outage_are_the_only_dead_letters() {
     let harness = backlog(1, 200);
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 20_000 || name.ends_with('7')) };
     let records =
         items(harness.instance("me").subscribe(readme().sink_check(down_during(0..20_000)).stop_at_tip()).await);
     service.run(Program::Handle, records).await.unwrap();
-    assert_eq!((dead(&harness).len(), logs.with("overloaded").len()), (20, 0));
+    assert_eq!(dead(&harness).len(), 20);
 }
 
 // B13, A13
 #[tokio::test(start_paused = true)]
-async fn a_changed_schema_after_stray_errors_is_not_taken_for_overload() {
+async fn the_warning_of_a_run_names_both_a_changed_schema_and_a_rate_limit() {
     let logs = CapturedLogs::new();
     // The first 100 records fail once, and all later ones always.
     let service = Service { is_reported: false, ..Service::refusing(|name, at| at < 500 || name.len() > 3) };
     let harness = backlog(1, 200);
     let stream = readme().sink_check(down_during(0..500));
     run_for(60, service.run(Program::Handle, items(harness.instance("me").subscribe(stream).await))).await;
-    assert_eq!([dead(&harness).len(), logs.with("overloaded").len(), logs.with("at its limit").len()], [100, 0, 0]);
-    assert!(!logs.with("a changed schema").is_empty());
+    assert_eq!(dead(&harness).len(), 100);
+    assert!(logs.with("a changed schema").first().is_some_and(|line| line.contains("`overloaded`")));
 }
 
 // B2, A9
