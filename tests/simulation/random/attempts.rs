@@ -28,6 +28,11 @@ impl PossibleAttempts {
         self.0.push(since..checker.now());
     }
 
+    /// The count if the library may learn of each failure only after its outage.
+    pub(crate) fn count_all(&self) -> u32 {
+        self.0.len().try_into().unwrap()
+    }
+
     pub(crate) fn count(&self, checker: &Checker) -> u32 {
         self.0.iter().map(|time| u32::from(!checker.must_see_outage(time))).sum()
     }

@@ -34,7 +34,12 @@ impl Fleet {
             self.pass(5_000);
         }
         self.longest = STEP;
+        // The oracle knows the time of a write only to within a step, so no lease may expire after one in a long step.
+        self.pass(self.consumers.longest_ttl());
         self.until_all_is_done();
+        self.until("the leases of killed instances are taken", |fleet| {
+            lock(&fleet.oracle).owned().iter().all(|(_, owner)| fleet.nodes.iter().any(|node| node.owner == *owner))
+        });
     }
 
     /// Without dead letters, a bad record rightly stalls its shard.

@@ -90,7 +90,7 @@ fn refuse(world: &World, rows: &[Delivery<Payload>]) -> DatabaseFailure {
     let is_earlier = |(owed, _): &(Item, Place)| (RecordId { index: 0, ..record }..record).contains(&owed.record);
     let may_be_trial = world.missing(u64::MAX).iter().any(is_earlier);
     let (fault, mut oracle) = (if is_named { FaultKind::BadRow } else { FaultKind::Unknown }, world.oracle());
-    oracle.note(&format!("a transaction with {items:?} fails: {fault:?}"));
+    oracle.note(&format!("a transaction with {items:?} fails in attempt {}: {fault:?}", rows[0].attempt()));
     match (is_named, oracle.is_alone(&items)) {
         (_, false) => {}
         (true, true) => oracle.ledger.rejected(&items),

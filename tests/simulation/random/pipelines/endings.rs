@@ -150,9 +150,12 @@ impl Fleet {
         }
     }
 
+    /// A job fails instead, if its chunk goes out only at its end, and has a record that needs more attempts (B6).
     fn reports_a_stall(&self) -> bool {
         let is_logged = |text| !self.logs.with(text).is_empty();
-        !self.is_healthy() && (is_logged("the shard is stalled") || is_logged("a record is not settled for long"))
+        self.world.has_incomplete_job.load(Ordering::Relaxed)
+            || !self.is_healthy()
+                && (is_logged("the shard is stalled") || is_logged("a record is not settled for long"))
     }
 
     /// Whether a record is unsettled that was delivered by this time. The sinks may have all its items already.
@@ -165,8 +168,8 @@ impl Fleet {
 
     /// Waits for the last retries, and checks that no alarm outlasts its cause. A chunk may rightly keep one on.
     fn until_healthy(&mut self) {
-        // The traffic before a repair has left a backlog, for which a slow relay needs more than the limit below.
-        if self.world.is_repaired.load(Ordering::Relaxed) {
+        // Earlier traffic may have left a backlog, for which a slow relay needs more than the limit below.
+        if !self.world.needs_traffic() {
             self.until_all_has_arrived();
         }
         let begun = self.world.clock.millis();

@@ -66,6 +66,7 @@ impl Account {
 
 /// What may stand in for a failure of the record's own.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent of each other")]
 pub(super) struct Allowance {
     /// The last attempt may have shared its write with a bad record.
     pub(super) shared_write: bool,
@@ -73,6 +74,10 @@ pub(super) struct Allowance {
     pub(super) drop_at_end: bool,
     /// The last attempt may be a drop by the panic of a call for another record.
     pub(super) drop_by_panic: bool,
+    /// The failures may be panics on the blocking pool, which the library sees only when its step is polled again.
+    pub(super) seen_late: bool,
+    /// The failures may be panics in folds, each of which has ended a lease of the same subscription (A15).
+    pub(super) across_leases: bool,
 }
 
 #[derive(Default)]
@@ -164,11 +169,24 @@ impl Ledger {
             account.end_relaying();
             let Subscriber { checker, max_attempts, is_ending, .. } = &*account.subscriber;
             let is_dropped = allowance.drop_by_panic || allowance.drop_at_end && is_ending.load(Ordering::Relaxed);
-            let own = account.possible.count(checker) + u32::from(is_dropped);
+            let failures =
+                if allowance.seen_late { account.possible.count_all() } else { account.possible.count(checker) };
+            let own = failures + u32::from(is_dropped);
             max_attempts.is_some_and(|max| own + account.shared.count(checker) >= max)
                 && (own > 0 || allowance.shared_write)
         };
-        self.rejected.contains(&record) || self.accounts.get_mut(&record).into_iter().flatten().any(is_spent)
+        self.rejected.contains(&record)
+            || allowance.across_leases && self.has_spoilt_enough_folds(record)
+            || self.accounts.get_mut(&record).into_iter().flatten().any(is_spent)
+    }
+
+    fn has_spoilt_enough_folds(&self, record: RecordId) -> bool {
+        let accounts = || self.accounts.get(&record).into_iter().flatten();
+        accounts().any(|Account { subscriber, .. }| {
+            let own = accounts().filter(|other| Arc::ptr_eq(&other.subscriber, subscriber));
+            let panics: u32 = own.map(|account| account.possible.count(&subscriber.checker)).sum();
+            subscriber.max_attempts.is_some_and(|max| panics >= max.max(2))
+        })
     }
 
     /// The failures that may have counted under each lease, for a report.

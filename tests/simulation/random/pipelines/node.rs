@@ -185,7 +185,7 @@ impl Program {
             match start(context).await {
                 Ok(subscription) => return (subscription, subscriber),
                 Err(error) => {
-                    self.world.note_lost_rows(&error);
+                    self.world.note_lost_rows(index, &error);
                     self.world.oracle().note(&format!("{} does not start: {error}", self.owner));
                 }
             }
@@ -231,10 +231,17 @@ impl Program {
         for (index, report) in join_all(closes).await.iter().enumerate() {
             world.oracle().note(&format!("{}: {report}", self.owner));
             // The model's store passes for durable although it is wiped, so each start reports the same loss again.
-            let repeats_loss = world.plan.starts.recreates && world.plan.starts.leases == Leases::InMemory;
-            if report.is_complete() || repeats_loss && report.reached_stop && report.is_clean() {
+            // And a custom sink has no position after dead letters alone, so each start finds only those (Z1).
+            let repeats_letters = !world.plan.has_own_sink() && report.acknowledged == 0 && report.set_aside > 0;
+            let fails_again =
+                (world.plan.starts.recreates || repeats_letters) && world.plan.starts.leases == Leases::InMemory;
+            if report.is_complete() || fails_again && report.reached_stop && report.is_clean() {
                 self.judge_complete("the report is complete", index, true);
                 lock(&world.complete).insert(index);
+                // That error also ends the reads of the other streams.
+                if fails_again && repeats_letters && world.missing(u64::MAX).is_empty() {
+                    lock(&world.complete).extend(0..self.links.len());
+                }
             }
         }
         if let Some(result) = result.filter(|_| world.plan.has(Setting::Bounded)) {
@@ -321,7 +328,12 @@ impl Program {
         let plan = &self.world.plan;
         // Behind a channel, `handle` cannot know of a subscription that has delivered nothing.
         let is_handled = matches!(plan.sink, Sink::Handle { .. }) && !plan.any(|step| matches!(step, Step::Channel(_)));
-        let is_open = |handles: &Handles| handles.stats.snapshot().state != SubscriptionState::Ended;
+        // Nor can it if another one fails before that was ever polled.
+        let is_open = |handles: &Handles| {
+            let stats = handles.stats.snapshot();
+            let is_known = result.is_ok() || stats.shards.iter().any(|shard| shard.in_flight > 0 || shard.acked > 0);
+            stats.state != SubscriptionState::Ended && is_known
+        };
         if is_handled && self.handles().iter().any(is_open) {
             self.world.oracle().violate(format!("early: `handle` of {} returns before the close", self.owner));
         }
@@ -349,8 +361,15 @@ impl Program {
         for (stream, context) in contexts.iter().enumerate() {
             // Only `shutdown` can tell a loop that its stream has ended too early, or that a step before it hangs.
             let has_hung = context.lifecycle.report().is_some_and(|report| !report.open.is_empty());
+            // The report omits what such a step holds of a shard that has left.
+            let has_hung = has_hung || self.is_closing() && plan.any(|step| matches!(step, Step::Buffered { .. }));
             let needs_shutdown = has_channel || !is_step && (context.lifecycle.has_reached_stop() || has_hung);
-            match (result, context.outcome_at_shutdown()) {
+            let outcome = context.outcome_at_shutdown();
+            let is_undisturbed = self.world.faults_are_over.load(Ordering::Relaxed) && !self.is_closing();
+            if is_undisturbed && matches!(outcome, Err(KinesisError::Incomplete { .. })) {
+                self.world.has_incomplete_job.store(true, Ordering::Relaxed);
+            }
+            match (result, outcome) {
                 (Ok(()), Ok(())) => self.judge_complete("the job is `Ok`", stream, false),
                 (Ok(()), Err(error)) if !needs_shutdown => {
                     self.world.oracle().violate(format!("silent: {} returns `Ok` despite {error}", self.owner));

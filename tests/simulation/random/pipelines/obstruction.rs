@@ -175,7 +175,9 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     if is_held && !plan.resumes() {
         // A resequencer that waits at a bound is a stall before any sink.
         let may_stall = world.needs_traffic() || plan.has_resequencer();
-        assert!(may_stall || fleet.is_healthy(), "false alarm: {}", fleet.describe());
+        // A process may still restart because of an old error that a slow step has held back.
+        let is_healthy = fleet.stats().iter().all(|stats| stats.health().is_ok());
+        assert!(may_stall || is_healthy, "false alarm: {}", fleet.describe());
         return;
     }
     let Some((shard, item, hits)) =
@@ -212,8 +214,11 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
             let oracle = world.oracle();
             oracle.last_given_up(shard).max(oracle.last_written_before(oldest.record))
         }
-        // A record holds its sink up only once the older ones are written.
-        Some(item) if is_held => world.oracle().last_written_before(item.record),
+        // A wait for the sink or for a dead letter counts only once the older records of all shards are written.
+        Some(item) if is_held || lock(&world.obstructed).fails_letters() => {
+            let oracle = world.oracle();
+            oracle.last_written_before(item.record).max(oracle.last_written_of_older(hits[0]))
+        }
         Some(_) => None,
     };
     let since = hits[0].max(advanced.unwrap_or(0));
@@ -229,14 +234,21 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let hides_batches =
         matches!(plan.sink, Sink::ChunkPositions(_)) && plan.any(|step| matches!(step, Step::Batches(_)));
     let may_be_unsure = is_held && (hides_batches || plan.any(|step| step == Step::Resequence));
-    // A failure without a reason continues that of a record which was given up shortly before.
-    let has_no_reason =
-        matches!(obstruction, Obstruction::Fails { verdict: Verdict::Nack | Verdict::NackAfter | Verdict::Drop, .. });
-    let follows_letter = world.oracle().last_given_up(shard).is_some_and(|at| hits[0] < at + ALARM_WITHIN);
-    let reason = if has_no_reason && follows_letter { "error=" } else { reason };
     let explains =
         |line: &String| line.contains(reason) || may_be_unsure && line.contains("or a step holds the record");
     let names = |line: &String| line.contains(&format!("shard={shard}-")) && explains(line);
-    let lines = fleet.logs.with(STALLED).split_off(earlier_lines);
-    assert!(lines.iter().any(names), "log: no line names shard {shard} and {reason} after {waited} s: {lines:?}");
+    let mut earlier = fleet.logs.with(STALLED);
+    let lines = earlier.split_off(earlier_lines);
+    // The victim shares its stall with a record that was given up shortly before, and a stall is logged once.
+    let follows_letter = world.oracle().last_given_up(shard).is_some_and(|at| hits[0] < at + ALARM_WITHIN);
+    let was_logged = follows_letter && earlier.iter().any(|line| line.contains(&format!("shard={shard}-")));
+    // While every new record fails, retries wait, so that none may have failed twice (B3).
+    let fails_all =
+        item.is_none() && fleet.stats().iter().any(|stats| stats.sink_failure.as_ref().is_some_and(|it| !it.is_paused));
+    let was_logged =
+        was_logged || fails_all && fleet.logs.with("an attempt failed").iter().any(|line| line.contains("has a bug"));
+    assert!(
+        was_logged || lines.iter().any(names),
+        "log: no line names shard {shard} and {reason} after {waited} s: {lines:?}"
+    );
 }

@@ -10,7 +10,7 @@ use std::{
 use super::{
     item::{Item, Payload, RecordId, generation, items},
     ledger::{Allowance, Ledger},
-    plan::{Order, Plan, Site, Step},
+    plan::{Order, Plan, Sink, Site, Step},
 };
 use crate::{Delivery, TooOld, simulation::model::clock::Clock};
 
@@ -243,6 +243,9 @@ impl Oracle {
             shared_write: !self.plan.isolates_last_attempts(),
             drop_at_end: reason == "dropped" && self.plan.may_drop_deliveries(),
             drop_by_panic: reason == "dropped by a panic" && self.plan.panics.is_some(),
+            seen_late: reason.starts_with("panicked") && self.plan.uses_blocking_pool(),
+            across_leases: reason.starts_with("panicked")
+                && matches!(self.plan.sink, Sink::Folds(_) | Sink::NamedFolds(_) | Sink::Archive(_)),
         };
         if !reason.starts_with("older than") && !self.ledger.may_be_given_up(record, allowance) {
             let failures = self.ledger.describe(record);
@@ -261,6 +264,12 @@ impl Oracle {
     /// When an older record of the same shard was last written.
     pub(super) fn last_written_before(&self, record: RecordId) -> Option<u64> {
         self.written_at.range(RecordId { index: 0, ..record }..record).map(|(_, at)| *at).max()
+    }
+
+    /// When a record of any shard was last written that had been put by this time.
+    pub(super) fn last_written_of_older(&self, time: u64) -> Option<u64> {
+        let older = self.arrived.iter().filter(|(_, put)| put.is_some_and(|put| put <= time));
+        older.filter_map(|(item, _)| self.written_at.get(&item.record).copied()).max()
     }
 
     pub(super) fn last_arrived(&self) -> Option<Item> {
@@ -286,9 +295,9 @@ impl Oracle {
         self.unwritten_history.len()
     }
 
-    /// Notes that the operator has asked for the records from before the first start.
-    pub(super) fn reads_history(&mut self) {
-        self.history.clear();
+    /// Notes that the operator has asked for the records of this stream from before the first start.
+    pub(super) fn reads_history(&mut self, stream: usize) {
+        self.history.retain(|item| item.record.stream != stream);
     }
 
     /// Notes that a stream is deleted with all its records.

@@ -56,9 +56,10 @@ pub(super) fn settings(
     database: &DatabaseSink<DrawnDatabase>,
 ) -> KinesisStream {
     let source = &world.plan.source;
+    let reads_history = lock(&world.reads_history).contains(&index);
     let initial = match world.plan.starts.initial {
-        Initial::Latest if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::latest()),
-        Initial::Ago if !world.reads_history.load(Ordering::Relaxed) => Some(KinesisPosition::ago(millis(AGO))),
+        Initial::Latest if !reads_history => Some(KinesisPosition::latest()),
+        Initial::Ago if !reads_history => Some(KinesisPosition::ago(millis(AGO))),
         _ => None,
     };
     let mut stream = KinesisStream::reliable(STREAMS[index])
@@ -72,7 +73,7 @@ pub(super) fn settings(
     if let Some(initial) = initial {
         stream = stream.initial_position(initial);
     }
-    if world.plan.starts.adopts && !world.reads_history.load(Ordering::Relaxed) {
+    if world.plan.starts.adopts && !reads_history {
         stream = stream.adopt_checkpoints();
     }
     if world.below(5) > 0 {
@@ -250,9 +251,9 @@ impl Watch {
             return self.world.fails(3);
         }
         if let KinesisError::Invalid { what: "initial_position", .. } = error {
-            self.world.reads_history.store(true, Ordering::Relaxed);
+            lock(&self.world.reads_history).insert(self.index);
         }
-        self.world.note_lost_rows(error);
+        self.world.note_lost_rows(self.index, error);
         if error.class() != ErrorClass::Lasting && !self.world.plan.explains(error) {
             self.world.oracle().violate(format!("error: {}", ErrorChain(error)));
         }

@@ -77,8 +77,10 @@ pub(super) struct World {
     pub(super) obstructed: Mutex<Obstructed>,
     /// The program was given `chunks_timeout` in place of `chunks`.
     pub(super) is_repaired: AtomicBool,
-    /// The program was given `horizon()`, after a start had asked for that.
-    pub(super) reads_history: AtomicBool,
+    /// A job has failed as `Incomplete` since the faults are over.
+    pub(super) has_incomplete_job: AtomicBool,
+    /// The streams that were given `horizon()`, after a start had asked for that.
+    pub(super) reads_history: Mutex<BTreeSet<usize>>,
     pub(super) was_restored: AtomicBool,
     pub(super) faults_are_over: AtomicBool,
     /// How many calls have panicked.
@@ -104,7 +106,8 @@ impl World {
             is_outage_undeclared: AtomicBool::new(false),
             obstructed: Mutex::default(),
             is_repaired: AtomicBool::new(false),
-            reads_history: AtomicBool::new(false),
+            has_incomplete_job: AtomicBool::new(false),
+            reads_history: Mutex::default(),
             was_restored: AtomicBool::new(false),
             faults_are_over: AtomicBool::new(false),
             panics: AtomicU64::new(0),
@@ -178,7 +181,7 @@ impl World {
     }
 
     /// Does what the error asks for, if it says that the sink has lost rows since it adopted the checkpoints.
-    pub(super) fn note_lost_rows(&self, error: &KinesisError) {
+    pub(super) fn note_lost_rows(&self, stream: usize, error: &KinesisError) {
         if !matches!(error, KinesisError::Invalid { what: "sink", problem } if problem.contains("restored")) {
             return;
         }
@@ -187,8 +190,8 @@ impl World {
         if !may_be_in_doubt && !self.was_restored.load(Ordering::Relaxed) {
             self.oracle().violate(format!("error: no sink was restored, and yet: {error}"));
         }
-        self.reads_history.store(true, Ordering::Relaxed);
-        self.oracle().reads_history();
+        lock(&self.reads_history).insert(stream);
+        self.oracle().reads_history(stream);
     }
 
     /// Takes a few milliseconds, and now and then `slow`.
