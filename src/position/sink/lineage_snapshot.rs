@@ -409,6 +409,33 @@ mod tests {
 
     // Z1
     #[test]
+    fn a_parent_is_opened_again_if_a_built_in_sink_has_its_last_position_but_not_its_end() {
+        let table = [(true, "", 1), (true, "end/1 1.5 -", 0), (false, "", 0)];
+        for row @ (is_built_in_sink, marks, unfinished) in table {
+            let progress = SinkProgress::parse("a.1.5.9.0".parse().ok(), marks);
+            let parent = ShardSnapshot {
+                is_listed: true,
+                checkpoint: Some(Checkpoint::ShardEnd),
+                marks: Marks { settled_stamp: Some(progress.stamp()), ..Marks::default() },
+                ..ShardSnapshot::default()
+            };
+            let child = ShardSnapshot { is_listed: true, parents: vec!["a".into()], ..ShardSnapshot::default() };
+            let lineage = LineageSnapshot {
+                shards: [("a".into(), parent), ("z".into(), child)].into(),
+                start: ResolvedStart::new(Position::Horizon, false, 90),
+                stream_created: None,
+                adopts_checkpoints: false,
+                is_built_in_sink,
+            };
+            let claim = |progress| SinkClaim { epoch: Some(1), progress };
+            let shards = [("a".into(), claim(progress)), ("z".into(), claim(SinkProgress::default()))].into();
+            let report = lineage.check_ancestors(&"z".into(), &SinkResponses { shards, ..SinkResponses::default() });
+            assert_eq!(report.unwrap().unfinished.len(), unfinished, "{row:?}");
+        }
+    }
+
+    // Z1
+    #[test]
     fn a_parent_that_was_only_claimed_gives_its_children_all_their_records() {
         let found = [true, false].map(|takes_notes| walk(Position::Latest, "a z<a", "a:claimed", takes_notes));
         assert_eq!(found, ["Some(0) open: lost: asked:a", "Some(0) open:a lost: asked:az"]);

@@ -82,12 +82,14 @@ impl<'a> OpeningDecision<'a> {
     /// shard's start is decided. The row keeps its checkpoint for now if the shard opens at its end, or if the consumer
     /// reached that checkpoint without this sink (`is_row_foreign`).
     pub(crate) fn lease_update(&self) -> ResumeLeaseUpdate {
+        // A stored start stays under `horizon` too, because a child whose row has a later one may not have opened yet.
+        let stores_start = self.context.must_store_start || self.sources.marks.started_at.is_some();
         ResumeLeaseUpdate {
             // `ShardEnd` is written to the row only after the sink has stored the end.
             checkpoint: Some(self.start.clone()).filter(|start| !start.is_end() && !self.is_row_foreign()),
             stamp: self.sources.sink.stamp(),
             reposition: self.sources.reposition().cloned(),
-            started_at: self.started_at().filter(|_| self.context.must_store_start),
+            started_at: self.started_at().filter(|_| stores_start),
             empty_sink_checkpoint: self.empty_sink_checkpoint(),
         }
     }

@@ -1,6 +1,9 @@
 //! Where the shards of a stream begin and resume, for each kind of sink that stores positions (Z1, Z7).
 
-use std::{future::ready, sync::Mutex};
+use std::{
+    future::ready,
+    sync::{Arc, Mutex},
+};
 
 use futures::{
     FutureExt, StreamExt, TryStreamExt,
@@ -807,5 +810,33 @@ async fn a_shard_whose_end_is_in_the_sink_stays_finished_although_a_start_is_kil
             target.serve(&harness, horizon(), || (), plain).await.unwrap();
         }
         assert_eq!(target.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{scene:?}");
+    }
+}
+
+// Z1, A6
+#[tokio::test(start_paused = true)]
+async fn records_without_rows_that_follow_a_seek_are_not_read_again_at_each_start() {
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let (harness, read) = (Harness::new(&["a"]), Arc::new(Mutex::new(0)));
+        let filter = |items: Items| {
+            let read = Arc::clone(&read);
+            let skip = move |item: Item| {
+                *read.lock().unwrap() += 1;
+                item.skip();
+                ready(Ok(None))
+            };
+            items.try_filter_map(skip).boxed()
+        };
+        let seek = |subscription: Subscription| {
+            let (seeker, kinesis) = (subscription.seeker(), Arc::clone(&harness.kinesis));
+            filter(items(subscription.close_on(async move {
+                seeker.seek(KinesisPosition::horizon()).await.unwrap();
+                kinesis.put("a", 10);
+                sleep(seconds(5)).await;
+            })))
+        };
+        target.run(&harness, horizon(), seek).await.unwrap();
+        target.serve(&harness, horizon(), || (), filter).await.unwrap();
+        assert_eq!(*read.lock().unwrap(), 10, "{kind}");
     }
 }

@@ -10,6 +10,7 @@ use super::{
     item::{Flow, Item, Payload, RecordId, Unacked, items, shards},
     oracle::Place,
     plan::{Site, Weather},
+    source,
     world::{Failure, World},
 };
 use crate::{
@@ -84,7 +85,7 @@ fn admit(world: &World, rows: &[Item]) -> Result<(), DatabaseFailure> {
 /// another transaction succeeds. None may follow, so once the faults are over, the code then names the row (Z6).
 fn refuse(world: &World, rows: &[Delivery<Payload>]) -> DatabaseFailure {
     let items = items(rows);
-    let has_check = !world.plan.source.avoids_check || world.plan.needs_check();
+    let has_check = source::has_check(world);
     let is_named = items[0].hash(14, 3) == 0 || !has_check && world.faults_are_over.load(Ordering::Relaxed);
     let record = items[0].record;
     let is_earlier = |(owed, _): &(Item, Place)| (RecordId { index: 0, ..record }..record).contains(&owed.record);

@@ -175,7 +175,10 @@ impl Fleet {
         let begun = self.world.clock.millis();
         self.until("health does not become ok", |fleet| {
             fleet.keep_one_running();
-            fleet.trickle();
+            // A slow sink would never catch up with steady traffic.
+            if fleet.world.needs_traffic() || fleet.world.missing(u64::MAX).is_empty() {
+                fleet.trickle();
+            }
             let has_caught_up = !fleet.has_unsettled_from(begun) && fleet.world.missing(begun).is_empty();
             fleet.world.needs_traffic() || fleet.is_healthy() && has_caught_up
         });

@@ -243,8 +243,7 @@ fn check(fleet: &Fleet, obstruction: Obstruction, earlier_lines: usize) {
     let follows_letter = world.oracle().last_given_up(shard).is_some_and(|at| hits[0] < at + ALARM_WITHIN);
     let was_logged = follows_letter && earlier.iter().any(|line| line.contains(&format!("shard={shard}-")));
     // While every new record fails, retries wait, so that none may have failed twice (B3).
-    let fails_all =
-        item.is_none() && fleet.stats().iter().any(|stats| stats.sink_failure.as_ref().is_some_and(|it| !it.is_paused));
+    let fails_all = item.is_none() && fleet.stats().iter().any(|stats| stats.sink_failure.is_some());
     let was_logged =
         was_logged || fails_all && fleet.logs.with("an attempt failed").iter().any(|line| line.contains("has a bug"));
     assert!(

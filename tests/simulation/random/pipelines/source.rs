@@ -35,13 +35,16 @@ use crate::{
 /// Describes the next subscription of this process.
 pub(super) fn subscriber(world: &World, owner: &Arc<str>) -> Arc<Subscriber> {
     let (source, has_dead_letters) = (&world.plan.source, has_dead_letters(world));
-    let has_check = !source.avoids_check || has_dead_letters && world.plan.needs_check();
     Arc::new(Subscriber {
         owner: Arc::clone(owner),
-        checker: Checker::new(has_check.then_some(source.check), &world.outages),
+        checker: Checker::new(has_check(world).then_some(source.check), &world.outages),
         max_attempts: source.max_attempts.or(has_dead_letters.then_some(DEFAULT_MAX_ATTEMPTS)),
         is_ending: AtomicBool::new(false),
     })
+}
+
+pub(super) fn has_check(world: &World) -> bool {
+    !world.plan.source.avoids_check || has_dead_letters(world) && world.plan.needs_check()
 }
 
 fn has_dead_letters(world: &World) -> bool {

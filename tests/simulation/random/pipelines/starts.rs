@@ -122,6 +122,10 @@ impl Fleet {
             self.note(&format!("stream {stream} is recreated"));
             self.world.oracle().deleted(stream);
             lock(&self.world.streams[stream]).recreate();
+            // Z1: under `ago`, the old rows of a custom sink can make a new parent look finished.
+            if self.world.plan.starts.initial == Initial::Ago {
+                self.world.table.delete_positions(stream);
+            }
             lock(&self.world.complete).clear();
             self.change_streams();
         }

@@ -40,6 +40,11 @@ impl Table {
         *lock(&self.0) = rows;
     }
 
+    /// Deletes what the sinks by hand have stored of the shards of a stream.
+    pub(super) fn delete_positions(&self, stream: usize) {
+        lock(&self.0).shards.retain(|(other, _), _| *other != stream);
+    }
+
     /// Stores the epoch, unless the row holds a higher one. Returns what the row then holds.
     pub(super) fn claim(&self, key: Key, epoch: u64) -> SinkClaim {
         let mut rows = lock(&self.0);
