@@ -47,7 +47,9 @@ impl Completion {
             acker.reject(ErrorChain(&error));
             return Ok(());
         }
-        acker.nack_because(ErrorChain(&error));
+        // Any other failure is the target's, which the program's check need not know of (B3).
+        let give_back = if error.is_poison() { Acker::nack_because } else { Acker::unavailable };
+        give_back(acker, ErrorChain(&error));
         Err(error.given_back())
     }
 

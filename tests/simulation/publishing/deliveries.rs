@@ -68,7 +68,7 @@ async fn a_delivery_whose_record_is_not_stored_is_redelivered_and_the_sink_retur
     sink.send(onwards(deliveries.next().unwrap())).await.unwrap();
     let again = within(&mut subscription, seconds(2)).await;
     assert_eq!(names(&again), ["a0", "a1"]);
-    assert!(again.iter().all(|delivery| delivery.attempt() == 2));
+    assert!(again.iter().all(|delivery| delivery.attempt() == 1));
 }
 
 // P3, A2
@@ -87,7 +87,7 @@ fn the_end_of_the_runtime_acknowledges_no_delivery_in_a_sink() {
         sink.feed(onwards(next(&mut subscription).await)).await.unwrap();
         drop(sink);
         tokio::task::spawn_blocking(move || drop(other)).await.unwrap();
-        assert_eq!(next(&mut subscription).await.attempt(), 2);
+        assert_eq!(next(&mut subscription).await.attempt(), 1);
     });
 }
 
@@ -138,6 +138,6 @@ async fn a_failure_of_the_target_stream_makes_no_dead_letter() {
         let mut subscription = harness.instance("me").subscribe(horizon().dead_letter("dead").sink_check(works)).await;
         let mut sink = sink(&PutService::new(move |_, _| Outcome::Refused(kind)), to());
         assert_eq!(cause(&sink.send(onwards(next(&mut subscription).await)).await.unwrap_err()), expected);
-        assert_eq!((next(&mut subscription).await.attempt(), harness.kinesis.written().len()), (2, 0));
+        assert_eq!((next(&mut subscription).await.attempt(), harness.kinesis.written().len()), (1, 0));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     ops::Range,
     sync::Arc,
 };
@@ -299,21 +300,37 @@ async fn a_program_that_ignores_errors_keeps_the_order_of_each_key() {
 // P6, A7
 #[tokio::test(start_paused = true)]
 async fn a_key_continues_once_its_failed_record_is_a_dead_letter() {
-    let harness = backlog(10);
-    let target =
-        PutService::new(
-            |_, entries| {
-                if entries[0].data == "3" { Outcome::Refused(FailureKind::Denied) } else { Outcome::Stored }
-            },
-        );
+    let (harness, mut has_failed) = (backlog(10), false);
+    // The record fails once for the target's sake, and then for its own.
+    let target = PutService::new(move |_, entries| match entries[0].data == "3" {
+        true if mem::replace(&mut has_failed, true) => Outcome::Refused(FailureKind::Rejected),
+        true => Outcome::Refused(FailureKind::Denied),
+        false => Outcome::Stored,
+    });
     let stream = horizon().stop_at_tip().max_attempts(4).dead_letter("dead").sink_check(works);
     let mut subscription = harness.instance("me").subscribe(stream).await;
     let mut sink = sink(&target, to());
     while let Some(delivery) = timeout(LONG, subscription.try_next()).await.unwrap().unwrap() {
         _ = sink.feed(outputs(delivery, 1, 1).remove(0)).await;
     }
-    assert_eq!(target.requests().join(" "), "0 1 2 3 3 3 3 4 5 6 7 8 9");
+    assert_eq!(target.requests().join(" "), "0 1 2 3 3 4 5 6 7 8 9");
     assert!(subscription.close().await.is_complete());
+}
+
+// P6, B3
+#[tokio::test(start_paused = true)]
+async fn an_outage_of_the_target_uses_no_attempt_although_the_check_passes() {
+    for kind in [FailureKind::Unreachable, FailureKind::Denied] {
+        let (harness, target) = (backlog(30), target_with(Outcome::Refused(kind), 0..300));
+        let stream = horizon().stop_at_tip().max_attempts(1).dead_letter("dead").sink_check(works);
+        let mut subscription = harness.instance("me").subscribe(stream).await;
+        let mut sink = sink(&target, to());
+        while let Some(delivery) = timeout(seconds(600), subscription.try_next()).await.unwrap().unwrap() {
+            _ = sink.feed(outputs(delivery, 5, 1).remove(0)).await;
+        }
+        Copies::of(&target).assert_complete(30, 0);
+        assert_eq!(harness.kinesis.written().len(), 0, "{kind:?}");
+    }
 }
 
 // L7, P6
