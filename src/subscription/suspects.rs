@@ -141,7 +141,7 @@ impl SuspectTurns {
         // In an outage, the first record may end the program before the check has answered.
         if self.context.settings.retries.sink_check.is_some() {
             self.context.pipeline.stop_all_shards();
-            self.passes_sink_check().await;
+            while !self.passes_sink_check().await && !self.context.breaker.lock().is_down(Instant::now()) {}
             self.check();
             self.context.pipeline.set_turn(None);
             self.shards.all().iter().for_each(|shard| shard.wake());

@@ -291,7 +291,7 @@ impl<'a> AncestorWalk<'a> {
             StartReason::AdoptedCheckpoint | StartReason::LostRows => true,
             // The sink was restored from between its last write and the shard's end. An archive may not have published
             // that write yet, which only a claim of the shard does.
-            StartReason::CheckpointCoveredBySink if lineage.is_built_in_sink => {
+            StartReason::CheckpointCoveredBySink if lineage.is_built_in_sink && snapshot.is_listed => {
                 sources.sink.position.is_some() && sources.reposition().is_none()
             }
             _ => was_only_claimed && !lineage.is_built_in_sink,
@@ -410,11 +410,16 @@ mod tests {
     // Z1
     #[test]
     fn a_parent_is_opened_again_if_a_built_in_sink_has_its_last_position_but_not_its_end() {
-        let table = [(true, "", 1), (true, "end/1 1.5 -", 0), (false, "", 0)];
-        for row @ (is_built_in_sink, marks, unfinished) in table {
+        let table = [
+            (true, true, "began/1 0", 1),
+            (true, true, "end/1 1.5 -", 0),
+            (false, true, "", 0),
+            (true, false, "began/1 0", 0),
+        ];
+        for row @ (is_built_in_sink, is_listed, marks, unfinished) in table {
             let progress = SinkProgress::parse("a.1.5.9.0".parse().ok(), marks);
             let parent = ShardSnapshot {
-                is_listed: true,
+                is_listed,
                 checkpoint: Some(Checkpoint::ShardEnd),
                 marks: Marks { settled_stamp: Some(progress.stamp()), ..Marks::default() },
                 ..ShardSnapshot::default()
@@ -430,7 +435,8 @@ mod tests {
             let claim = |progress| SinkClaim { epoch: Some(1), progress };
             let shards = [("a".into(), claim(progress)), ("z".into(), claim(SinkProgress::default()))].into();
             let report = lineage.check_ancestors(&"z".into(), &SinkResponses { shards, ..SinkResponses::default() });
-            assert_eq!(report.unwrap().unfinished.len(), unfinished, "{row:?}");
+            let report = report.unwrap();
+            assert_eq!((report.unfinished.len(), report.lost.len()), (unfinished, 0), "{row:?}");
         }
     }
 

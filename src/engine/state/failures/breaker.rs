@@ -207,11 +207,12 @@ impl Breaker {
         paused.chain(self.check.outage.as_ref().map(|_| OutageKind::Declared)).max()
     }
 
-    /// Returns whether the program says that its sink is down. One call that is `unavailable` does not suffice.
+    /// Returns whether the program says that its sink is down. One call that fails, of the check or with `unavailable`,
+    /// does not suffice: the first call of each start may fail.
     pub(crate) fn is_down(&self, now: Instant) -> bool {
         let is_declared =
-            |failure: SinkFailure| failure.outage == Some(OutageKind::Declared) && failure.lasted >= SAME_CALL_WINDOW;
-        self.check.outage.is_some() || self.sink_failure(false, now).is_some_and(is_declared)
+            |failure: &SinkFailure| self.check.outage.is_some() || failure.outage == Some(OutageKind::Declared);
+        self.sink_failure(false, now).filter(is_declared).is_some_and(|failure| failure.lasted >= SAME_CALL_WINDOW)
     }
 
     /// Returns whether some function keeps panicking for every record, which means that the process is broken (A15).

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     super::steps::{Item, index, items, kill_after},
     finish, with_records,
-    world::{Program, Shape, Trouble},
+    world::{Fate, Program, Shape, Trouble},
 };
 use crate::{
     DeliveryStreamExt,
@@ -30,6 +30,17 @@ async fn a_probe_that_the_program_ignores_does_not_hide_an_outage() {
         };
         world.supervise(1, test).await;
         finish(&world, 1, 105, &[]).await;
+    }
+}
+
+// A18, B3
+#[tokio::test(start_paused = true)]
+async fn a_check_whose_first_call_fails_at_each_start_does_not_hide_a_record_that_ends_the_program() {
+    for shape in [Shape::Loop, Shape::Handle, Shape::CustomSink] {
+        let world = with_records(Program::of(shape), 300);
+        lock(&world.state).cold_checks = 1;
+        world.poison(&["a150"], Fate::Aborts);
+        finish(&world, 1, 300, &["a150"]).await;
     }
 }
 

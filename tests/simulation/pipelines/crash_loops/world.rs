@@ -4,7 +4,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     future::{pending, ready},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use futures::{StreamExt, TryFutureExt, TryStreamExt, channel::mpsc, future::join_all};
@@ -146,6 +149,8 @@ pub(super) struct State {
     /// The records that `Shape::Loop` nacks.
     pub(super) refused: BTreeSet<String>,
     pub(super) trouble: Trouble,
+    /// How many calls of the check fail at each start, although the sink works.
+    pub(super) cold_checks: usize,
     pub(super) quotas: Option<Arc<Quotas>>,
     pub(super) looked_up: Vec<String>,
     pub(super) written: Vec<String>,
@@ -273,7 +278,12 @@ impl Process {
         }
         if program.checks_built_in_sink || !program.shape.has_built_in_sink() {
             let world = Arc::clone(&self.world);
-            let check = move || if lock(&world.state).is_sink_down() { Err(failure()) } else { Ok(()) };
+            let calls = AtomicUsize::new(0);
+            let check = move || {
+                let state = lock(&world.state);
+                let is_cold = calls.fetch_add(1, Ordering::Relaxed) < state.cold_checks;
+                if is_cold || state.is_sink_down() { Err(failure()) } else { Ok(()) }
+            };
             stream = stream.sink_check(move || ready(check()));
         }
         let write_letter = move |letter: DeadLetter| {
