@@ -21,9 +21,10 @@
 //! - **for-each-chunk**, **try-for-each**: that pipeline with an ack in `try_for_each_chunk`, or in `try_for_each`;
 //! - **by-hand**: a call for each record that is pending once, 32 at a time, in `try_for_each_concurrent` with an ack
 //!   or a nack, in `block_on` and with the README's settings;
+//! - **by-drop**: the same, with [`ack_on_drop`] around each call;
 //! - **handle**, **key-order**, **timeout**: those calls in [`handle`](DeliveryStreamExt::handle): alone, with
-//!   `in_key_order`, and with `timeout`, which is the README's third program. With `--answered`, the calls of these
-//!   four ways wait for another task instead, over a channel;
+//!   `in_key_order`, and with `timeout`, which is the README's last program. With `--answered`, the calls of these
+//!   five ways wait for another task instead, over a channel;
 //! - **json**: as **ack**, in JSON instead of CBOR;
 //! - **pushed**: as **ack**, with enhanced fan-out: the endpoint pushes the pages as events;
 //! - **deaggregate**: as **ack**, with the same user records in aggregates of up to 50 KiB, as the Kinesis Producer
@@ -135,6 +136,7 @@ enum Way {
     ForEachChunk,
     TryForEach,
     ByHand,
+    ByDrop,
     Handle,
     KeyOrder,
     Timeout,
@@ -252,6 +254,7 @@ impl Setup {
                     on_main(broker, as_in_readme(), canned, |quakes| pipeline(quakes, all, way)).await
                 }
                 Way::ByHand => calls(Calling::ByHand).await,
+                Way::ByDrop => calls(Calling::ByDrop).await,
                 Way::Handle => calls(Calling::Handle).await,
                 Way::KeyOrder => calls(Calling::KeyOrder).await,
                 Way::Timeout => calls(Calling::Timeout).await,

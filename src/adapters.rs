@@ -17,7 +17,9 @@
 // - `split` turns a delivery into zero or more deliveries, and `fold` turns many deliveries into a single value.
 // - `order` restores the order of a shard, and `delivery_fn` boxes the user's key and weight functions.
 // - `glue_schemas` caches the lookups in the Glue Schema Registry.
+// - `ack_on_drop` is no step: it wraps one of the user's futures, and settles what that has dropped.
 
+pub(crate) mod ack_on_drop;
 pub(crate) mod batches;
 pub(super) mod calls;
 pub(crate) mod chunks;

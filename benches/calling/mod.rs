@@ -12,6 +12,8 @@ pub(crate) const CALLS: usize = 32;
 pub(crate) enum Calling {
     /// `try_for_each_concurrent`, with an ack or a nack.
     ByHand,
+    /// The same, with `ack_on_drop`.
+    ByDrop,
     Handle,
     KeyOrder,
     Timeout,
@@ -59,8 +61,10 @@ impl Calling {
             }
             Ok(())
         };
+        let call_and_drop = |delivery: Delivery| ack_on_drop(async move { call(&delivery).await }).map(|_| Ok(()));
         match self {
             Self::ByHand => deliveries.try_for_each_concurrent(CALLS, call_and_settle).await,
+            Self::ByDrop => deliveries.try_for_each_concurrent(CALLS, call_and_drop).await,
             Self::Handle => deliveries.handle(CALLS, call).await,
             Self::KeyOrder => deliveries.handle(CALLS, call).in_key_order().await,
             Self::Timeout => deliveries.handle(CALLS, call).timeout(Duration::from_secs(5)).await,

@@ -245,6 +245,7 @@ library_benchmark_group!(name = shaped, benchmarks = [in_batches_of_500, in_fold
 
 #[library_benchmark]
 #[bench::by_hand(Shaped::of_shards(4), Calling::ByHand)]
+#[bench::by_drop(Shaped::of_shards(4), Calling::ByDrop)]
 #[bench::handle(Shaped::of_shards(4), Calling::Handle)]
 #[bench::key_order(Shaped::of_shards(4), Calling::KeyOrder)]
 #[bench::timeout(Shaped::of_shards(4), Calling::Timeout)]
@@ -255,6 +256,7 @@ fn of_4_shards(mut reader: Shaped, way: Calling) -> Shaped {
 
 #[library_benchmark]
 #[bench::by_hand(Shaped::of_shards(64), Calling::ByHand)]
+#[bench::by_drop(Shaped::of_shards(64), Calling::ByDrop)]
 #[bench::handle(Shaped::of_shards(64), Calling::Handle)]
 #[bench::key_order(Shaped::of_shards(64), Calling::KeyOrder)]
 #[bench::timeout(Shaped::of_shards(64), Calling::Timeout)]

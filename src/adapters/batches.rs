@@ -43,8 +43,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Buffered, FlushRequests, MAX_WAITING_ITEMS, ResequenceStage, ShardHandle, StepEvent, StepInput, StepRole,
-            poll_scope,
+            Buffered, FlushRequests, MAX_WAITING_ITEMS, ResequenceStage, ShardHandle, ShieldEnd, ShieldStart,
+            StepEvent, StepInput, StepRole, poll_scope,
         },
     },
     error::KinesisError,
@@ -75,7 +75,7 @@ const SETTING_NAME: &str = "batch size";
 /// source first.
 ///
 /// The records in an unfinished batch count as in flight. Dropping the stream drops the source, and nacks these records
-/// without using an attempt, regardless of [`on_drop`](crate::KinesisStream::on_drop).
+/// without using an attempt.
 ///
 /// # Reading
 ///
@@ -98,14 +98,16 @@ const SETTING_NAME: &str = "batch size";
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct Batches<S = Subscription, T = Bytes, E = KinesisError> {
+    _shield_start: ShieldStart,
     #[pin]
     source: S,
     state: BatchingState<T, E>,
+    _shield_end: ShieldEnd,
 }
 
 #[pinned_drop]
 impl<S, T, E> PinnedDrop for Batches<S, T, E> {
-    // No handler has seen the records of an unfinished batch, so they are nacked even under `ack_on_drop`.
+    // No handler has seen the records of an unfinished batch, so they use no attempt.
     fn drop(self: Pin<&mut Self>) {
         let state = self.project().state;
         state.builder.nack_matching(|_| true);
@@ -215,7 +217,7 @@ impl<S, T, E> Batches<S, T, E> {
             has_upstream_steps: false,
             received_after_stop: None,
         };
-        Self { source, state }
+        Self { source, state, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
     /// Sets how long a batch waits for more records after its first record. The default is 50 ms, a quarter of the time

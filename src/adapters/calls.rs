@@ -52,7 +52,7 @@ use crate::{
     error::function::FunctionError,
 };
 
-/// Owns a delivery for the duration of a call. Dropping the guard nacks the delivery, regardless of `on_drop`.
+/// Owns a delivery for the duration of a call. Dropping the guard nacks the delivery.
 ///
 /// A call's future is moved several times per record, so state that only a failure needs is boxed to keep the future
 /// small.

@@ -30,7 +30,7 @@ use self::{
     open_chunk::OpenChunk,
 };
 use crate::{
-    delivery::step::{FlushRequests, StepInput, StepRole, poll_scope},
+    delivery::step::{FlushRequests, ShieldEnd, ShieldStart, StepInput, StepRole, poll_scope},
     error::KinesisError,
     util::yielding::YieldPoint,
 };
@@ -90,7 +90,14 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
         let input = StepInput::new(StepRole::ChunkFiller);
-        ChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), ended: false }
+        ChunksTimeout {
+            source: self,
+            input,
+            chunk: OpenChunk::new(n, timeout),
+            ended: false,
+            _shield_start: ShieldStart,
+            _shield_end: ShieldEnd,
+        }
     }
 }
 
@@ -132,7 +139,15 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
         let input = StepInput::new(StepRole::ChunkFiller);
-        TryChunksTimeout { source: self, input, chunk: OpenChunk::new(n, timeout), error: None, ended: false }
+        TryChunksTimeout {
+            source: self,
+            input,
+            chunk: OpenChunk::new(n, timeout),
+            error: None,
+            ended: false,
+            _shield_start: ShieldStart,
+            _shield_end: ShieldEnd,
+        }
     }
 }
 
@@ -142,12 +157,14 @@ impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct ChunksTimeout<S, T> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
     input: StepInput,
     chunk: OpenChunk<T>,
     ended: bool,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, T> ChunksTimeout<S, T> {
@@ -254,6 +271,7 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct TryChunksTimeout<S, T, E> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
@@ -262,6 +280,7 @@ pub struct TryChunksTimeout<S, T, E> {
     // An error to yield at the next poll. The chunk that preceded it has already been yielded.
     error: Option<E>,
     ended: bool,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, T, E> TryChunksTimeout<S, T, E> {
@@ -323,7 +342,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// # Cancel safety
     ///
     /// Dropping the future cancels the running call, and drops the source and the waiting items. No record is
-    /// acknowledged by this, even under `ack_on_drop`, so the records are delivered again. An error from the source
+    /// acknowledged by this, even inside `ack_on_drop`, so the records are delivered again. An error from the source
     /// that is waiting for the call to finish is dropped too, along with any record that it carries, so configure dead
     /// letters.
     ///

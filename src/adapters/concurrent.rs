@@ -46,7 +46,7 @@ use crate::{
         Delivery,
         step::{
             DeliveryPoll, DrainWait, RecordOutcome, StepInput, StepRetryState, StepRole, cancel_calls, nack_unstarted,
-            poll_scope,
+            poll_scope, shielded,
         },
     },
     util::{timer::Timer, yielding::YieldPoint},
@@ -388,7 +388,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     /// Drops all running futures, nacks the waiting deliveries, and marks the input as ended. Called when the step
     /// gives up because a drain has expired, or because it makes no progress after the end of its input.
     fn cancel(&mut self) {
-        self.dispatcher.running.clear();
+        shielded(|| self.dispatcher.running.clear());
         self.dispatcher.nack_waiting();
         self.input.on_end();
     }

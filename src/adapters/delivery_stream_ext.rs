@@ -99,7 +99,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future nacks the items in its calls, regardless of [`on_drop`](crate::KinesisStream::on_drop).
+    /// Dropping the future nacks the items in its calls.
     /// `try_join!` drops the future when another branch fails, and `select!` drops it when another branch completes.
     /// Nothing then waits for the last checkpoints, so await [`shutdown`](crate::ConnectedKinesisBroker::shutdown)
     /// before `main` returns.
@@ -165,9 +165,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream nacks the items that it holds, regardless of
-    /// [`on_drop`](crate::KinesisStream::on_drop). Calls run only while the stream is polled, unless they are
-    /// [`parallel`](MapRetrying::parallel).
+    /// `next` is cancel safe. Dropping the stream nacks the items that it holds. Calls run only while the stream
+    /// is polled, unless they are [`parallel`](MapRetrying::parallel).
     ///
     /// # Panics
     ///
@@ -277,9 +276,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream drops the running futures, with the usual effect on the deliveries in
-    /// them. It nacks the waiting deliveries, even under [`OnDrop::Ack`](crate::OnDrop::Ack). `f` was not called for
-    /// these deliveries, so they use no attempt.
+    /// `next` is cancel safe. Dropping the stream drops the running futures, whose deliveries are redelivered. It nacks
+    /// the waiting deliveries. `f` was not called for these, so they use no attempt.
     ///
     /// # Panics
     ///

@@ -31,8 +31,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, FlushRequests, ResequenceStage, SinkId, StepEvent, StepId, call_guarded, nack_before_sink,
-            poll_scope,
+            Assignment, FlushRequests, ResequenceStage, ShieldEnd, ShieldStart, SinkId, StepEvent, StepId,
+            call_guarded, nack_before_sink, poll_scope,
         },
     },
     util::timer::Timer,
@@ -42,6 +42,7 @@ use crate::{
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct FoldByShard<S, A, I, F> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the open folds does not count
     // as a failure.
     #[pin]
@@ -50,6 +51,7 @@ pub struct FoldByShard<S, A, I, F> {
     add: F,
     folds: FoldState<A>,
     timer: Timer,
+    _shield_end: ShieldEnd,
 }
 
 /// The serial number and the generation of a shard.
@@ -202,7 +204,7 @@ impl<S, A, I, F> FoldByShard<S, A, I, F> {
             recheck_at: None,
             source_ended_at: None,
         };
-        Self { source, init, add, folds, timer: Timer::default() }
+        Self { source, init, add, folds, timer: Timer::default(), _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
     #[cfg(feature = "object-store")]
@@ -261,7 +263,11 @@ where
                 None => return Poll::Pending,
             }
         }
-        Poll::Ready(folds.closed.pop_front().map(Ok))
+        let mut fold = folds.closed.pop_front();
+        if let Some(fold) = fold.as_mut().filter(|_| !folds.is_builtin_sink) {
+            fold.acks.hand_to_user();
+        }
+        Poll::Ready(fold.map(Ok))
     }
 }
 

@@ -18,16 +18,21 @@ use futures::{Stream, stream::FusedStream};
 use pin_project::pin_project;
 
 use self::resequencer::{ResequenceScope, Resequencer};
-use crate::delivery::Delivery;
+use crate::delivery::{
+    Delivery,
+    step::{ShieldEnd, ShieldStart},
+};
 
 /// The stream returned by [`resequence`](crate::DeliveryStreamExt::resequence). It is fused.
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct Resequence<S, T> {
+    _shield_start: ShieldStart,
     // Declared first so that the held deliveries are nacked while the subscription is still alive.
     resequencer: Resequencer<T>,
     #[pin]
     source: S,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, T> Resequence<S, T> {
@@ -36,7 +41,7 @@ impl<S, T> Resequence<S, T> {
     pub(crate) fn new(source: S, feeds_sink: bool) -> Self {
         let mut resequencer = Resequencer::new(ResequenceScope::All);
         resequencer.feeds_sink = feeds_sink;
-        Self { resequencer, source }
+        Self { resequencer, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 }
 

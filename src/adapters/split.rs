@@ -28,7 +28,7 @@ use self::{
 };
 use crate::delivery::{
     Delivery,
-    step::{StepId, call_guarded},
+    step::{ShieldEnd, ShieldStart, StepId, call_guarded},
 };
 
 /// Replaces the delivery's payload with the result of `decode`. If `decode` fails, rejects the delivery, and if it
@@ -51,16 +51,25 @@ fn decode_or_fail<T, U, X: fmt::Display>(
 #[pin_project]
 #[must_use = "streams do nothing unless polled"]
 pub struct SplitEach<S, F, U> {
+    _shield_start: ShieldStart,
     splitter: Splitter<U>,
     #[pin]
     pub(super) source: S,
     split: F,
     id: StepId,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, F, U> SplitEach<S, F, U> {
     pub(super) fn new(source: S, split: F) -> Self {
-        Self { splitter: Splitter::new(), source, split, id: StepId::unique() }
+        Self {
+            splitter: Splitter::new(),
+            source,
+            split,
+            id: StepId::unique(),
+            _shield_start: ShieldStart,
+            _shield_end: ShieldEnd,
+        }
     }
 
     /// Runs the function, and the iterator that it returns, on all cores. The parts keep their order. See
@@ -151,8 +160,8 @@ impl<S, F> DecodeEach<S, F> {
     ///
     /// # Cancel safety
     ///
-    /// `next` is cancel safe. Dropping the stream nacks the records that it has not yielded, regardless of
-    /// [`on_drop`](crate::KinesisStream::on_drop). Each job then stops after its current record.
+    /// `next` is cancel safe. Dropping the stream nacks the records that it has not yielded. Each job then stops
+    /// after its current record.
     ///
     /// # Panics
     ///

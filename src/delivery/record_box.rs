@@ -59,6 +59,12 @@ impl RecordBox {
         allocation.get_or_insert_with(record);
         Self(Some(allocation))
     }
+
+    /// Moves the record to a new box without a copy. This box is empty afterwards, so only a destructor may call it.
+    #[inline]
+    pub(super) fn move_out(&mut self) -> Self {
+        Self(self.0.take())
+    }
 }
 
 impl Deref for RecordBox {

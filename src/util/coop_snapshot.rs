@@ -73,7 +73,6 @@ mod tests {
 
     use super::*;
 
-    // A2
     #[tokio::test]
     async fn a_mark_is_current_until_an_operation_or_a_yield() {
         let mark = CoopSnapshot::try_capture().unwrap();
@@ -85,7 +84,6 @@ mod tests {
         assert!(!mark.is_current());
     }
 
-    // A2
     #[tokio::test]
     async fn marks_never_exhaust_the_budget() {
         for _ in 0..1_000 {
@@ -94,7 +92,6 @@ mod tests {
         assert!(has_budget_remaining());
     }
 
-    // A2
     #[test]
     fn without_a_budget_there_is_no_mark() {
         assert!(CoopSnapshot::try_capture().is_none());

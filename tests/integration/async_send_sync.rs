@@ -8,9 +8,9 @@ use kinesis_stream::{
     Acker, Action, Batch, BatchFailures, Batches, Checkpoint, CloseReport, Closer, Commit, ConnectedKinesisBroker,
     Delivery, DeliveryStreamExt, DynamoDbLeaseStore, EmbeddedLeaseStore, ErrorClass, FailureKind, Headers, Held,
     KinesisBroker, KinesisError, KinesisPosition, KinesisStream, Lease, LeaseKey, LeaseStore, LeaseToken,
-    MemoryLeaseStore, OnDrop, Outgoing, PublishError, PublishOrder, PublishSink, PublishTo, Published, Publisher,
-    Record, Seen, SequenceNumber, ServiceFailure, ShardId, StatsHandle, StoreError, Subscription, Take, TooOld,
-    TryChunkStreamExt, TryMapError, Write,
+    MemoryLeaseStore, Outgoing, PublishError, PublishOrder, PublishSink, PublishTo, Published, Publisher, Record, Seen,
+    SequenceNumber, ServiceFailure, ShardId, StatsHandle, StoreError, Subscription, Take, TooOld, TryChunkStreamExt,
+    TryMapError, Write,
     adapters::{BufferBy, ChunksTimeout, Tolerant, TryChunksTimeout},
     commit_all,
     stats::{OpenShard, PublishStats, ShardState, ShardStats, SubscriptionStats},
@@ -43,7 +43,7 @@ fn every_public_type_can_move_to_another_thread() {
     cloned::<(PublishTo, PublishOrder, PublishStats, PublishError)>();
     cloned::<KinesisStream>();
     cloned::<KinesisPosition>();
-    cloned::<(OnDrop, TooOld, BatchFailures)>();
+    cloned::<(TooOld, BatchFailures)>();
     value::<Delivery>();
     value::<Delivery<Vec<String>>>();
     value::<Acker>();

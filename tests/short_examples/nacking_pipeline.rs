@@ -1,5 +1,5 @@
 //! A pipeline of plain combinators that nacks what fails, as many programs do. A test can disturb its lookup and its
-//! write. The files `ack-on-drop` and `dead-letters` select those settings. Without dead letters, each start ends at
+//! write. The files `ack-on-drop` and `dead-letters` select those features. Without dead letters, each start ends at
 //! the first malformed record.
 mod trouble;
 
@@ -18,8 +18,7 @@ async fn main() -> anyhow::Result<()> {
         quakes = quakes.dead_letter("quakes-dead").dead_letter_if_missing(1);
         quakes = quakes.sink_check(|| trouble::meet("write", "the disk is full"));
     }
-    let on_drop = if std::fs::exists("ack-on-drop")? { OnDrop::Ack } else { OnDrop::Redeliver };
-    let quakes = broker.subscribe(quakes.on_drop(on_drop)).await?;
+    let (quakes, acks_on_drop) = (broker.subscribe(quakes).await?, std::fs::exists("ack-on-drop")?);
     let consumed = quakes
         .decode_each(kinesis_stream::payload::json)
         .map(async |quake| Ok(enrich(quake?).await))
@@ -28,6 +27,10 @@ async fn main() -> anyhow::Result<()> {
         .try_chunks_timeout(500, Duration::from_millis(50))
         .try_for_each(async |chunk| {
             let rows = Batch::from_iter(chunk);
+            if acks_on_drop {
+                _ = ack_on_drop(async move { write(&rows).await }).await;
+                return Ok(());
+            }
             match write(&rows).await {
                 Ok(()) => rows.ack(),
                 Err(error) => rows.nack_because(error), // Logs the error, and delivers the records again.

@@ -131,9 +131,9 @@ async fn map_retrying_and_the_writes_share_a_pool() {
 
 // A2, B17
 #[tokio::test(start_paused = true)]
-async fn under_ack_on_drop_a_lookup_that_ends_the_pipeline_does_not_acknowledge_its_record() {
+async fn a_lookup_that_ends_the_pipeline_does_not_acknowledge_its_record() {
     for (connections, slow_writes) in [(100, 0), (10, 0), (10, usize::MAX)] {
-        let (quakes, verdicts) = backlog().stream(KinesisStream::reliable("quakes").ack_on_drop()).await;
+        let (quakes, verdicts) = backlog().stream(KinesisStream::reliable("quakes")).await;
         let client = Client { fails_from: 1_000, slow_writes, ..Client::new(connections) };
         let look_up = async |quake: Result<Delivery, KinesisError>| {
             let quake = quake?;

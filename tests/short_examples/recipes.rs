@@ -109,6 +109,10 @@ mod by_drop {
 
     include!("recipes/by_drop.rs");
 
+    fn quakes() -> KinesisStream {
+        KinesisStream::reliable("quakes")
+    }
+
     impl<F: AsyncFn(&[u8]) -> io::Result<()>> Pager for F {
         async fn alert(&self, input: &[u8]) -> io::Result<()> {
             self(input).await
@@ -151,52 +155,11 @@ mod by_drop {
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn a_question_mark_does_not_acknowledge_the_record_that_failed() {
-        let (quakes, verdicts) = testing::subscription(["no number"]).stream(quakes()).await;
-        let parsed = quakes.err_into().try_for_each_concurrent(64, async |quake| {
-            str::from_utf8(quake.payload())?.parse::<u32>()?;
-            anyhow::Ok(())
-        });
-        parsed.await.unwrap_err();
-        assert_eq!(verdicts.all(), [Verdict::Dropped]);
-    }
-
-    // A2
-    #[tokio::test(start_paused = true)]
-    async fn take_while_acknowledges_none_of_its_last_drops() {
-        let (quakes, verdicts) = testing::subscription(["weak", "strong", "weak"]).stream(quakes()).await;
-        let weak = quakes.take_while(|quake| future::ready(quake.as_ref().unwrap().payload() == "weak"));
-        assert_eq!(weak.count().await, 1);
-        assert_eq!(verdicts.all(), [Verdict::Dropped, Verdict::Dropped, Verdict::Open]);
-    }
-
-    // A2
-    #[tokio::test(start_paused = true)]
-    async fn a_cancelled_future_acknowledges_its_record_if_the_program_reads_on() {
-        let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
-        let hang = async |_quake: Delivery| future::pending::<()>().await;
-        timeout(Duration::from_secs(1), hang(quakes.try_next().await.unwrap().unwrap())).await.unwrap_err();
-        assert_eq!(quakes.count().await, 0);
-        assert_eq!(verdicts.all(), [Verdict::Acked]);
-    }
-
-    // A2
-    #[tokio::test(start_paused = true)]
     async fn cancelling_the_whole_recipe_acknowledges_no_unfinished_record() {
         let (quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
         timeout(Duration::from_secs(5), alert_all(quakes, &async |_: &[u8]| future::pending().await))
             .await
             .unwrap_err();
-        assert_eq!(verdicts.all(), [Verdict::Dropped]);
-    }
-
-    // A2
-    #[tokio::test(start_paused = true)]
-    async fn cancelling_a_pipeline_that_borrows_its_subscription_acknowledges_no_unfinished_record() {
-        let (mut quakes, verdicts) = testing::subscription(["strong"]).stream(quakes()).await;
-        let hang = async |_quake| future::pending::<()>().await;
-        timeout(Duration::from_secs(5), quakes.by_ref().map(hang).buffer_unordered(64).count()).await.unwrap_err();
-        quakes.close().await;
         assert_eq!(verdicts.all(), [Verdict::Dropped]);
     }
 
@@ -232,23 +195,21 @@ mod chunks {
     // A2, A7
     #[tokio::test(start_paused = true)]
     async fn a_failed_write_ends_the_loop_and_acknowledges_only_the_chunks_before_it() {
-        for on_drop in [OnDrop::Redeliver, OnDrop::Ack] {
-            let stream = KinesisStream::reliable("quakes").on_drop(on_drop);
-            let (quakes, verdicts) = testing::subscription(["quake"; 502]).stream(stream).await;
-            let is_first = Cell::new(true);
-            let insert =
-                async |_: &[Delivery]| if is_first.replace(false) { Ok(()) } else { Err(io::Error::other("refused")) };
-            let error = timeout(Duration::from_mins(1), archive(quakes, &insert)).await.unwrap().unwrap_err();
-            assert_eq!(error.to_string(), "refused");
-            let nacked = Verdict::Nacked { reason: Some("refused".into()), after: None };
-            assert_eq!(verdicts.all(), [vec![Verdict::Acked; 500], vec![nacked; 2]].concat());
-        }
+        let stream = KinesisStream::reliable("quakes");
+        let (quakes, verdicts) = testing::subscription(["quake"; 502]).stream(stream).await;
+        let is_first = Cell::new(true);
+        let insert =
+            async |_: &[Delivery]| if is_first.replace(false) { Ok(()) } else { Err(io::Error::other("refused")) };
+        let error = timeout(Duration::from_mins(1), archive(quakes, &insert)).await.unwrap().unwrap_err();
+        assert_eq!(error.to_string(), "refused");
+        let nacked = Verdict::Nacked { reason: Some("refused".into()), after: None };
+        assert_eq!(verdicts.all(), [vec![Verdict::Acked; 500], vec![nacked; 2]].concat());
     }
 
     // B15
     #[tokio::test(start_paused = true)]
     async fn a_write_that_hangs_ends_the_loop_and_acknowledges_nothing() {
-        let stream = KinesisStream::reliable("quakes").ack_on_drop();
+        let stream = KinesisStream::reliable("quakes");
         let (quakes, verdicts) = testing::subscription(["quake"]).stream(stream).await;
         let hang = async |_: &[Delivery]| future::pending().await;
         let error = timeout(Duration::from_secs(31), archive(quakes, &hang)).await.unwrap().unwrap_err();
@@ -314,8 +275,8 @@ mod own_sink {
 
     // A2
     #[tokio::test(start_paused = true)]
-    async fn a_failed_write_ends_the_pipeline_and_acknowledges_nothing_also_with_ack_on_drop() {
-        let stream = KinesisStream::reliable("quakes").ack_on_drop();
+    async fn a_failed_write_ends_the_pipeline_and_acknowledges_nothing() {
+        let stream = KinesisStream::reliable("quakes");
         let (quakes, verdicts) = testing::subscription(["1", "2"]).stream(stream).await;
         let (output, reader) = duplex(1);
         drop(reader);
@@ -327,7 +288,7 @@ mod own_sink {
     // A2
     #[tokio::test(start_paused = true)]
     async fn a_record_in_the_sink_is_not_acknowledged_when_the_pipeline_is_dropped() {
-        let stream = KinesisStream::reliable("quakes").ack_on_drop();
+        let stream = KinesisStream::reliable("quakes");
         let (quakes, verdicts) = testing::subscription(["more than fits"]).stream(stream).await;
         let (output, _reader) = duplex(1);
         timeout(Duration::from_secs(5), copy(quakes, output)).await.unwrap_err();

@@ -42,7 +42,7 @@ mod slow_lines;
 /// Longer than any wait of a test.
 const LONG: Duration = Duration::from_hours(1);
 
-fn to() -> PublishTo {
+pub(super) fn to() -> PublishTo {
     PublishTo::new("s")
 }
 
@@ -56,7 +56,7 @@ fn numbered(count: usize, keys: usize) -> impl Iterator<Item = Outgoing> {
     (0..count).map(move |number| Outgoing::new(format!("key {}", number % keys), number.to_string()))
 }
 
-fn sink(put_service: &Arc<PutService>, to: PublishTo) -> PublishSink {
+pub(super) fn sink(put_service: &Arc<PutService>, to: PublishTo) -> PublishSink {
     put_service.publisher().1.sink(to).unwrap()
 }
 

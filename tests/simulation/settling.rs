@@ -11,6 +11,7 @@ mod attempts_spent;
 mod commit_interval;
 mod commits;
 mod dead_letters;
+mod drop_scopes;
 mod dropped_deliveries;
 mod max_age;
 mod postponing;

@@ -86,8 +86,8 @@ async fn redrive_reads_the_dead_letters_of_every_release() {
         );
     }
     let broker = KinesisBroker::new().endpoint(served.kinesis.endpoint()).test_credentials().connect().await.unwrap();
-    let stream = KinesisStream::reliable("stream").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
-    let records = broker.subscribe(stream).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
+    let stream = KinesisStream::reliable("stream").start_at(KinesisPosition::horizon()).stop_at_tip();
+    let records = broker.subscribe(stream).await.unwrap().map_ok(acked);
     let mut records: Vec<_> = records.try_collect().await.unwrap();
     for records in [&mut records, &mut expected] {
         records.sort_by_key(|record| record.partition_key().to_owned());
@@ -263,11 +263,17 @@ async fn redrive_fetches_the_record_of_a_letter_without_a_payload_or_says_that_i
         assert!(said.contains(&format!("{SHARD}:7 has expired from orders")), "{said}");
         assert!(!said.contains("WARN"), "{said}");
     }
-    let again = KinesisStream::reliable("again").start_at(KinesisPosition::horizon()).stop_at_tip().ack_on_drop();
-    let records = broker.subscribe(again).await.unwrap().map_ok(|delivery| Outgoing::from(delivery.into_parts().0));
+    let again = KinesisStream::reliable("again").start_at(KinesisPosition::horizon()).stop_at_tip();
+    let records = broker.subscribe(again).await.unwrap().map_ok(acked);
     let mut records: Vec<_> = records.try_collect().await.unwrap();
     records.sort_by_key(|record| record.partition_key().to_owned());
     assert_eq!(records, [large, small[1].clone()]);
+}
+
+fn acked(delivery: kinesis_stream::Delivery) -> Outgoing {
+    let (record, acker) = delivery.into_parts();
+    acker.ack();
+    record.into()
 }
 
 /// The shard of [`with_references`]. No other stream there has one of this name, so a fault can select it.

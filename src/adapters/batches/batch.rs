@@ -32,7 +32,7 @@ use crate::{
 /// | [`commit_rejecting(reasons).await`](Self::commit_rejecting) | all are done except the records with a reason, which are rejected |
 /// | [`nack()`](Self::nack), [`nack_because(reason)`](Self::nack_because), [`nack_after(pause)`](Self::nack_after) | none is done; all are redelivered |
 /// | [`reject(reason)`](Self::reject) | none can ever succeed; all become dead letters or errors, without another attempt |
-/// | drop | the same as dropping each [`Delivery`]: by default, all are redelivered |
+/// | drop | all are redelivered, except inside [`ack_on_drop`](crate::ack_on_drop) |
 ///
 /// A batch is a collection of deliveries. You can take each delivery out and settle it individually, and you can
 /// collect any deliveries into a batch:
@@ -183,7 +183,7 @@ impl<T> Batch<T> {
     /// The position may therefore be missing, or lie before some rows of this batch, which a restart then repeats.
     /// **Write the rows even then.** If you acknowledge such a batch without having accessed its deliveries, they are
     /// nacked and the subscription ends with [`KinesisError::Invalid`]. If you drop it instead, they are redelivered,
-    /// even under [`ack_on_drop`](crate::KinesisStream::ack_on_drop).
+    /// even inside [`ack_on_drop`](crate::ack_on_drop).
     #[must_use]
     pub fn sink_positions(&self) -> Vec<SinkPosition> {
         let found = sink_positions(&self.deliveries).into_iter().filter_map(|(last, position)| {

@@ -23,7 +23,7 @@ use crate::{
     adapters::concurrent::key_order::QueueBy,
     delivery::{
         Delivery,
-        step::{PanicPayload, StepInput, StepRole},
+        step::{PanicPayload, ShieldEnd, ShieldStart, StepInput, StepRole},
     },
     error::KinesisError,
 };
@@ -45,16 +45,18 @@ pub struct Handle<S, T, F, Fut> {
 
 #[pin_project]
 struct HandlePipeline<S, T, F, Fut> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     calls: RetryingCalls<T, F, Fut>,
     #[pin]
     source: S,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
         Self {
-            pipeline: Some(HandlePipeline { calls, source }),
+            pipeline: Some(HandlePipeline { calls, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }),
             input: StepInput::new(StepRole::Handle),
             error: None,
             panic: None,

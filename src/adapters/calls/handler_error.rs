@@ -242,7 +242,7 @@ pub(crate) fn classify_error(error: &(dyn Error + 'static)) -> (FailureClass, Na
 
 /// Classifies an error that implements only `Display`, by formatting it and capturing any [`HandlerError`] that is
 /// formatted along with it. Also returns the error's text as the nack reason.
-fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
+pub(crate) fn classify_by_display(error: impl fmt::Display) -> (FailureClass, NackReason) {
     let mut text = String::new();
     DISPLAY_CAPTURE.set(Some(DisplayCapture::Empty));
     _ = fmt::write(&mut text, format_args!("{error:#}"));

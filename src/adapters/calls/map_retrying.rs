@@ -11,7 +11,10 @@ use futures::Stream;
 use pin_project::pin_project;
 
 use super::{Called, RetryingCalls, call_tasks::CallSpawner};
-use crate::delivery::Delivery;
+use crate::delivery::{
+    Delivery,
+    step::{ShieldEnd, ShieldStart},
+};
 
 /// The default call timeout. It is meant only for calls that hang, because a timeout of a call that is merely slow
 /// would give up a good record.
@@ -22,17 +25,19 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
 pub struct MapRetrying<S, T, F, Fut> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     calls: RetryingCalls<T, F, Fut>,
     #[pin]
     pub(crate) source: S,
+    _shield_end: ShieldEnd,
 }
 
 impl<S, T, F, Fut> MapRetrying<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, mut calls: RetryingCalls<T, F, Fut>) -> Self {
         calls.starter.timeout = Some(DEFAULT_TIMEOUT);
         calls.executor.set_default_timeout();
-        Self { calls, source }
+        Self { calls, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
     /// Sets how long one call may take. The default is five minutes. A call that exceeds the timeout is cancelled, and

@@ -172,8 +172,8 @@ impl<T, E> ChunkBuffer<T, E> {
         }
         let source = source.as_pin_mut()?;
         let mut poll = |source: Pin<&mut S>| self.input.poll(holds_back, cx, |cx| source.poll_next(cx));
-        // After an error, poll inside `cancel_calls`. Otherwise, under `ack_on_drop()`, every further upstream lookup
-        // that returns early with `?` would acknowledge its record.
+        // After an error, poll inside `cancel_calls`. The pipeline is ending, so a record that a further upstream
+        // lookup drops with `?` must neither use an attempt nor be left to an `ack_on_drop` around this step.
         let polled = if has_failed { cancel_calls(|| poll(source)) } else { poll(source) };
         let Poll::Ready(next) = polled else { return None };
         if next.is_none() {

@@ -15,7 +15,7 @@ use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
         Delivery,
-        step::{OwningCall, StepRole, poll_scope},
+        step::{OwningCall, ShieldEnd, ShieldStart, StepRole, poll_scope},
     },
 };
 
@@ -28,12 +28,14 @@ use crate::{
 #[must_use = "streams do nothing unless polled"]
 #[pin_project(PinnedDrop)]
 pub struct BufferBy<S, T, F, Fut> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the deliveries in the user's
     // futures is no failure.
     #[pin]
     source: S,
     executor: KeyedExecutor<T, KeyedCall<Fut>>,
     f: F,
+    _shield_end: ShieldEnd,
 }
 
 /// One call of the user's function. Resolves to `None` if the call has panicked (A15).
@@ -83,7 +85,7 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
         S: Stream,
     {
         let executor = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
-        Self { source, executor, f }
+        Self { source, executor, f, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
     /// Sets how many deliveries may wait for their key. The default is 1,000, which is one page at the default

@@ -134,7 +134,7 @@ impl<T> CurrentCall<T> {
     /// - The call failed under `in_order`, so later records must not start.
     /// - The sink refused items, and dropping them would use an attempt.
     /// - The call timed out. A blocking write outlives its call, and letting it drop the rows would use an attempt of
-    ///   every row, or acknowledge them under `ack_on_drop`.
+    ///   every row.
     pub(super) fn reclaim(&mut self, step: StepId, is_ordered: bool) -> Option<Reclaimed<T>> {
         let (action, until) = self.pending_action.take()?;
         let shared = match Arc::try_unwrap(mem::take(&mut self.in_flight)) {

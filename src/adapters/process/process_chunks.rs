@@ -112,7 +112,7 @@ where
     /// # Cancel safety
     ///
     /// Dropping the future cancels the running call, and drops the source and the waiting rows. No record is
-    /// acknowledged by this, even under [`ack_on_drop`](crate::KinesisStream::ack_on_drop), and no attempt is used.
+    /// acknowledged by this, even inside [`ack_on_drop`](crate::ack_on_drop), and no attempt is used.
     ///
     /// # Panics
     ///

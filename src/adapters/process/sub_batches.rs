@@ -624,8 +624,8 @@ impl<T> SubBatches<T> {
 
 impl<T> Drop for SubBatches<T> {
     /// Applies the result of a finished call, and nacks the remaining records. A call that has not returned does not
-    /// count as an attempt. Simply dropping its sub-batch would use an attempt, or acknowledge the records under
-    /// `ack_on_drop`.
+    /// count as an attempt. Simply dropping its sub-batch would use an attempt, or leave the records to an
+    /// `ack_on_drop` around the step.
     fn drop(&mut self) {
         self.settle_call();
         if let Some((failed, _)) = self.retry.take() {

@@ -13,13 +13,14 @@ use pin_project::pin_project;
 use super::{decode_jobs::DecodeJobs, splitter::Splitter};
 use crate::delivery::{
     Delivery,
-    step::{DrainWait, MAX_WAITING_ITEMS, StepInput, StepRole},
+    step::{DrainWait, MAX_WAITING_ITEMS, ShieldEnd, ShieldStart, StepInput, StepRole},
 };
 
 /// The stream returned by [`DecodeEach::parallel`](crate::adapters::DecodeEach::parallel).
 #[pin_project(project = PinnedDecoder)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ParallelDecodeEach<S, T, U, E, F> {
+    _shield_start: ShieldStart,
     // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     jobs: DecodeJobs<T, U, F>,
     #[pin]
@@ -28,13 +29,14 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
     /// later records do not overtake the error.
     error: Option<E>,
     input: StepInput,
+    _shield_end: ShieldEnd,
 }
 
 impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
     pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
         let mut input = StepInput::new(StepRole::Worker);
         input.set_length(source.size_hint().1);
-        Self { jobs, source, error: None, input }
+        Self { jobs, source, error: None, input, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
     /// Overrides the number of threads, so that a simulation does not depend on the machine.

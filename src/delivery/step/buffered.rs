@@ -15,7 +15,7 @@ use crate::{
 
 /// A batch, or a group of parts, that no handler has seen.
 ///
-/// Dropping it nacks the records without using an attempt, regardless of `on_drop`, and then releases its `hold`.
+/// Dropping it nacks the records without using an attempt, and then releases its `hold`.
 #[derive(Debug, Default)]
 pub(crate) struct Buffered<C: Default + IntoIterator<Item: Into<Acker>>> {
     pub(crate) records: C,

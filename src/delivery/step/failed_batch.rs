@@ -13,15 +13,16 @@ use crate::{
 };
 
 /// Logs a single failure for deliveries that are all about to be nacked for the same reason, and suppresses the log
-/// lines of the individual nacks. Does nothing if the deliveries belong to a single record.
-pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &NackReason) {
+/// lines of the individual nacks. Does nothing, and returns `false`, if the deliveries belong to a single record.
+pub(crate) fn report_batch_nack<T>(deliveries: &mut [Delivery<T>], reason: &NackReason) -> bool {
     if !has_several_records(deliveries) {
-        return;
+        return false;
     }
     log_failed_range(deliveries, reason);
     for delivery in deliveries {
         delivery.acker.delivered.failure_scope = FailureScope::Batch;
     }
+    true
 }
 
 /// Reports a failed call to the log and the watchdog when the batch is being halved. The deliveries are not nacked,

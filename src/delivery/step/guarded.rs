@@ -10,6 +10,7 @@ use crate::{
     delivery::{
         acker::{DEFERRED_ACKERS, DROP_CONTEXT, DropContext},
         delivered_record::RetryLocation,
+        drop_scope::shielded,
         record::Delivery,
         shard_handle::ShardHandle,
     },
@@ -98,10 +99,11 @@ fn handle_panic_in_shard(
 /// Runs `drop_calls`, which drops unfinished calls or polls calls whose results will be discarded, while their
 /// subscription may still be running.
 ///
-/// Deliveries that are dropped meanwhile are nacked without using an attempt, regardless of `on_drop`.
+/// Deliveries that are dropped meanwhile are nacked without using an attempt, unless an `ack_on_drop` among those
+/// calls settles them.
 pub(crate) fn cancel_calls<R>(drop_calls: impl FnOnce() -> R) -> R {
     let outer = DROP_CONTEXT.replace(DropContext::Cancelling);
-    let dropped = catch_unwind(AssertUnwindSafe(drop_calls));
+    let dropped = catch_unwind(AssertUnwindSafe(|| shielded(drop_calls)));
     DROP_CONTEXT.set(outer);
     dropped.unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -126,8 +128,8 @@ impl OwningCall {
     #[inline]
     pub(crate) fn run<R>(&self, call: impl FnOnce() -> R) -> Option<R> {
         let outer = DROP_CONTEXT.get();
-        // Keep `Cancelling`: a call that is only being run to completion after a pipeline error must not acknowledge a
-        // delivery by dropping it (B15).
+        // Keep `Cancelling`: a call that is only being run to completion after a pipeline error must not use an attempt
+        // by dropping its delivery (B15).
         if outer != DropContext::Cancelling {
             DROP_CONTEXT.set(DropContext::CatchingPanic);
         }

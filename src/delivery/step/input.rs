@@ -274,9 +274,6 @@ impl StepInput {
         if self.role == StepRole::Worker && self.reports_outcome {
             context.pipeline.ends_in_process.store(true, Relaxed);
         }
-        if matches!(self.role, StepRole::ChunkFiller | StepRole::ForEachChunk | StepRole::ProcessChunks) {
-            context.pipeline.has_chunks.store(true, Relaxed);
-        }
         let mut source = SourceSubscription::new(context, is_polled);
         if self.reports_outcome {
             source.reporting = Some(context.job.add_reporting_step());

@@ -19,6 +19,9 @@ use crate::{
 pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
+pub(crate) const DROP_SCOPE_ADVICE: &str = "`ack_on_drop` encloses the loop that reads the subscription, and \
+     acknowledges nothing before that loop returns. Put it around the work for one record or one batch";
+
 /// Advice for a record that fails with its whole batch. It keeps an operator from skipping a good record that only
 /// shares a batch with a bad record.
 const BATCH_FAILURE_ADVICE: &str = "The record fails with its whole batch, so the sink or any record of that batch may \
@@ -48,6 +51,8 @@ pub(crate) enum HeldBy {
     /// - The shard's calls without a timeout have stopped finishing, and some shard cannot deliver.
     /// - A call for a chunk does not finish.
     HungCall,
+    /// An `ack_on_drop` that has dropped deliveries, and reads on.
+    DropScope,
     /// A step upstream of a resequencer, a fold or an exactly-once sink.
     StepBeforeSink,
     /// An exactly-once sink.
@@ -78,6 +83,7 @@ impl fmt::Display for HeldBy {
                 "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
                  with that setting of the step that calls it, or with `tokio::time::timeout` inside of your function",
             ),
+            Self::DropScope => f.write_str(DROP_SCOPE_ADVICE),
             Self::StepBeforeSink => {
                 write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}")
             }
@@ -146,8 +152,8 @@ pub(crate) struct StallContext {
     pub(crate) is_delivery_stopped: bool,
     /// Set while the circuit breaker is open. During an outage, a failure does not indicate a bad record.
     pub(crate) outage: Option<OutageKind>,
-    /// The holder to report for a record that is in the user's code: [`HeldBy::UserCode`], or [`HeldBy::HungCall`] if
-    /// the calls appear to hang.
+    /// The holder to report for a record that is in the user's code: [`HeldBy::UserCode`], [`HeldBy::HungCall`] or
+    /// [`HeldBy::DropScope`].
     pub(crate) user_code_holder: HeldBy,
     /// The holder to report for a record that gets no more attempts: [`HeldBy::DeadLetter`] or
     /// [`HeldBy::YieldedError`].
@@ -258,6 +264,7 @@ impl StallAssessment {
                 "`in_order` cannot store a position of shard {shard} while an AckSet holds earlier records, and the \
                  shard has delivered all it may; settle the set sooner, or give it its own consumer"
             ),
+            HeldBy::DropScope => format!("shard {shard} has delivered all it may, but {DROP_SCOPE_ADVICE}"),
             _ => format!(
                 "shard {shard} has delivered all it may, and record {} is neither settled nor at the sink; no step may \
                  keep it until later records are written. If the step is slow, raise `patience`; if it waits for more \

@@ -344,8 +344,7 @@ pub struct ShardStats {
     pub records: u64,
     /// The bytes of the records that were read: data and partition keys, as the service counts them.
     pub bytes: u64,
-    /// Deliveries that were acknowledged: by `commit`, `ack`, or by a drop if
-    /// [`ack_on_drop`](crate::KinesisStream::ack_on_drop) is set.
+    /// Deliveries that were acknowledged: by `commit`, `ack` or [`ack_on_drop`](crate::ack_on_drop).
     pub acked: u64,
     /// Deliveries that were nacked, by a call or by a drop.
     pub given_back: u64,

@@ -45,12 +45,13 @@ async fn a_start_at_a_time_after_a_split_reads_no_older_record() {
     fill(&harness, stream, low, "new", 2).await;
     let seals = seal(&harness, stream).await;
 
-    let mut all = reading(&harness, &MemoryLeaseStore::new(), quick(stream).ack_on_drop()).await;
+    let mut all = reading(&harness, &MemoryLeaseStore::new(), quick(stream)).await;
     let mark = loop {
         let delivery = record(&mut all).await;
         if text(&delivery) == "mark 0" {
             break delivery.arrived_at().unwrap().duration_since(UNIX_EPOCH).unwrap();
         }
+        delivery.ack();
     };
     let since = KinesisPosition::timestamp(i64::try_from(mark.as_millis()).unwrap());
     for descriptor in [quick(stream).initial_position(since.clone()), quick(stream).start_at(since)] {

@@ -72,23 +72,24 @@ async fn a_nacked_or_dropped_record_is_redelivered_as_its_second_attempt() {
 
 // A2
 #[tokio::test]
-async fn dropping_acknowledges_if_the_descriptor_says_so() {
+async fn dropping_acknowledges_inside_ack_on_drop() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "ack-on-drop", 1).await;
     let shard = &harness.shards(stream).await[0].id;
     fill(&harness, stream, shard, "record", 5).await;
     let store = MemoryLeaseStore::new();
-    let mut subscription = reading(&harness, &store, quick(stream).ack_on_drop()).await;
+    let mut subscription = reading(&harness, &store, quick(stream)).await;
     let mut taken = records(&mut subscription, 5).await;
     let covered = Some(after(&taken[3]));
     let last = taken.pop().unwrap();
-    drop(taken);
+    kinesis_stream::ack_on_drop(async {
+        taken.clear();
+        std::io::Result::Ok(())
+    })
+    .await
+    .unwrap();
     let is_covered = async || rows(&store, stream).await[shard].checkpoint == covered;
-    // A drop counts only at a later poll.
-    tokio::select! {
-        () = eventually("the checkpoint covers the dropped records", is_covered) => {}
-        record = record(&mut subscription) => panic!("{record:?}"),
-    }
+    eventually("the checkpoint covers the dropped records", is_covered).await;
     drop(subscription);
     eventually("the lease is released", async || rows(&store, stream).await[shard].owner.is_none()).await;
     // The subscription is gone: a record dropped now is redelivered.
@@ -103,12 +104,13 @@ async fn a_panic_does_not_acknowledge_the_deliveries_that_it_drops() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "panic", 1).await;
     harness.put(stream, "key", "record").await;
-    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), quick(stream).ack_on_drop()).await;
+    let mut subscription = reading(&harness, &MemoryLeaseStore::new(), quick(stream)).await;
     let delivery = record(&mut subscription).await;
-    let worker = tokio::spawn(async move {
+    let worker = tokio::spawn(kinesis_stream::ack_on_drop(async move {
         let held = delivery;
         assert_eq!(held.attempt(), 2, "this panic is part of the test");
-    });
+        std::io::Result::Ok(())
+    }));
     assert!(worker.await.unwrap_err().is_panic());
     assert_eq!(record(&mut subscription).await.attempt(), 2);
 }

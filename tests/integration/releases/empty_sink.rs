@@ -28,7 +28,7 @@ fn records_from(first: u64) -> Vec<RecordId> {
 
 async fn resumed(store: impl LeaseStore, sink: Option<Positions>) -> Vec<RecordId> {
     let (_server, broker) = fixed_stream::start(Shards::Uneven, store).await;
-    let mut stream = fixed_stream::job().ack_on_drop();
+    let mut stream = fixed_stream::job();
     if let Some(positions) = sink {
         stream = stream.resume_from(move |shard, _| ready(Ok::<_, Infallible>(positions.get(shard.as_str()).cloned())));
     }

@@ -156,8 +156,8 @@ pub(super) async fn delivered<T: DeserializeOwned + Copy + Send>(
     stream: KinesisStream,
 ) -> Vec<T> {
     let (_server, broker) = connect(now, answer, store, consumer).await;
-    let records = broker.subscribe(stream.ack_on_drop().yield_handled_errors()).await.unwrap();
-    let payloads = records.map_ok(|record| *record.json::<T>().unwrap().payload()).try_collect();
+    let records = broker.subscribe(stream.yield_handled_errors()).await.unwrap();
+    let payloads = records.map_ok(super::sinks::acked_json::<T>).try_collect();
     let payloads = timeout(PATIENCE, payloads).await.expect(consumer).expect(consumer);
     broker.shutdown().await.unwrap();
     payloads

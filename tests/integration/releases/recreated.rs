@@ -50,7 +50,7 @@ async fn a_state_that_its_function_has_committed_resumes_with_a_warning() {
 }
 
 fn adopted_by_an_empty_sink() -> KinesisStream {
-    let stream = fixed_stream::job().ack_on_drop().adopt_checkpoints();
+    let stream = fixed_stream::job().adopt_checkpoints();
     stream.resume_from(|_, _| ready(Ok::<_, Infallible>(None::<SinkPosition>)))
 }
 

@@ -34,16 +34,21 @@ pub(crate) const MISSING_BY_THE_MARKS: [RecordId; 5] = [(1, 7), (2, 4), (2, 5), 
 async fn resumed(store: impl LeaseStore, release: &str, shards: usize, file: &str) -> Vec<RecordId> {
     let positions = json::<BTreeMap<String, Vec<SinkPosition>>>(release, "sink-positions.json").remove(file).unwrap();
     let (_server, broker) = fixed_stream::start(Shards::Open(shards), store).await;
-    let stream = fixed_stream::job().ack_on_drop().resume_from(move |shard, _| {
+    let stream = fixed_stream::job().resume_from(move |shard, _| {
         ready(Ok::<_, Infallible>(positions.iter().find(|position| *position.shard() == shard).cloned()))
     });
     delivered(broker, stream).await
 }
 
+pub(super) fn acked_json<T: serde::de::DeserializeOwned>(record: kinesis_stream::Delivery) -> T {
+    let (record, acker) = record.json::<T>().unwrap().into_parts();
+    acker.ack();
+    record.into_payload()
+}
+
 /// The records of a bounded read, in ascending order.
 pub(super) async fn delivered(broker: ConnectedKinesisBroker, stream: KinesisStream) -> Vec<RecordId> {
-    let records = broker.subscribe(stream).await.unwrap().map_ok(|record| record.json::<RecordId>().unwrap());
-    let records = records.map_ok(|record| *record.payload()).try_collect::<Vec<_>>();
+    let records = broker.subscribe(stream).await.unwrap().map_ok(acked_json::<RecordId>).try_collect::<Vec<_>>();
     let mut records = timeout(PATIENCE, records).await.unwrap().unwrap();
     records.sort_unstable();
     broker.shutdown().await.unwrap();

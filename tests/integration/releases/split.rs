@@ -49,7 +49,7 @@ impl Start {
 
     /// Checks what is delivered with the leases from this file.
     pub(crate) async fn check(self, store: impl LeaseStore, file: &str) {
-        let stream = fixed_stream::job().ack_on_drop();
+        let stream = fixed_stream::job();
         let (stream, expected) = match self {
             Self::Own => (stream.consumer("own"), missing()),
             Self::Tentative => (stream.consumer("tentative"), from([2, 2, 2, 2, 5, 5])),

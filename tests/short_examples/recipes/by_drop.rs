@@ -1,23 +1,14 @@
 use kinesis_stream::prelude::*;
 
-fn quakes() -> KinesisStream {
-    KinesisStream::reliable("quakes").ack_on_drop()
-}
-
 trait Pager {
     async fn alert(&self, quake: &[u8]) -> std::io::Result<()>;
 }
 
 async fn alert_all(quakes: Subscription, pager: &impl Pager) -> Result<(), KinesisError> {
-    quakes
-        .filter_acking(|quake| quake.payload().starts_with(b"strong"))
-        .map_ok(async |quake| {
-            if let Err(error) = pager.alert(quake.payload()).await {
-                quake.nack_because(error);
-            }
-            Ok(())
-        })
-        .try_buffer_unordered(64)
-        .try_collect()
-        .await
+    let mut quakes = quakes.filter_acking(|quake| quake.payload().starts_with(b"strong"));
+    while let Some(quake) = quakes.try_next().await? {
+        // After an error, the library logs it and delivers the record again, so the loop can go on.
+        _ = ack_on_drop(async move { pager.alert(quake.payload()).await }).await;
+    }
+    Ok(())
 }

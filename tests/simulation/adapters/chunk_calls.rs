@@ -16,7 +16,7 @@ use tokio::{
 use crate::{
     Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt, commit_all,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, in_drop_scope, millis, seconds},
         pipelines::steps::{Item, index, items, look_up, run_for, split, take_out, to_end},
         sinks::database::during,
     },
@@ -90,7 +90,7 @@ async fn what_precedes_an_error_is_committed_behind_a_channel() {
 // A2, B15
 #[tokio::test(start_paused = true)]
 async fn keyed_lookups_that_fail_after_the_first_error_acknowledge_nothing() {
-    let (harness, subscription) = backlog(0, horizon().ack_on_drop()).await;
+    let (harness, subscription) = backlog(0, horizon()).await;
     harness.kinesis.put_keys("a", "abcdefgh");
     let stats = subscription.stats_handle();
     let lookup = async |item: Item| {
@@ -99,7 +99,7 @@ async fn keyed_lookups_that_fail_after_the_first_error_acknowledge_nothing() {
     };
     let chunks = items(subscription).buffer_by_key(8, lookup).try_chunks_timeout(20, seconds(1));
     to_end(chunks.try_for_each_chunk(commit)).await.unwrap_err();
-    assert_eq!(stats.snapshot().shards[0].acked, 3);
+    assert_eq!(stats.snapshot().shards[0].acked, 2);
 }
 
 // B11, B15
@@ -127,12 +127,12 @@ enum Input {
 
 // A2, B15
 #[tokio::test(start_paused = true)]
-async fn no_exit_acknowledges_a_waiting_item_under_ack_on_drop() {
+async fn no_exit_acknowledges_a_waiting_item_inside_ack_on_drop() {
     for exit in [Exit::Error, Exit::Panic, Exit::Drop] {
         for input in [Input::Running, Input::Closing, Input::Bounded] {
             for is_borrowed in [false, true] {
                 let stream = if input == Input::Bounded { horizon().stop_at_tip() } else { horizon() };
-                let (_harness, mut subscription) = backlog(15, stream.ack_on_drop()).await;
+                let (_harness, mut subscription) = backlog(15, stream).await;
                 if input == Input::Closing {
                     subscription = subscription.close_on(sleep(seconds(2)));
                 }
@@ -151,7 +151,7 @@ async fn no_exit_acknowledges_a_waiting_item_under_ack_on_drop() {
                     }
                     Err(failure())
                 });
-                _ = timeout(seconds(10), AssertUnwindSafe(written).catch_unwind()).await;
+                _ = in_drop_scope(timeout(seconds(10), AssertUnwindSafe(written).catch_unwind())).await;
                 let shard = &stats.snapshot().shards[0];
                 assert_eq!((shard.records, shard.acked), (15, 0), "{exit:?}, {input:?}, borrowed: {is_borrowed}");
             }

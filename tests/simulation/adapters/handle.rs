@@ -20,7 +20,7 @@ use crate::{
     Delivery, DeliveryStreamExt, ErrorClass, FailureKind, HandlerError, KinesisError,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, horizon, millis, name, range, seconds, works},
+            harness::{CapturedLogs, Harness, horizon, in_drop_scope, millis, name, range, seconds, works},
             script::{Fault, Rule},
             scripted_service::ServiceOp,
             scripted_table::TableOp,
@@ -211,18 +211,19 @@ async fn a_checkpoint_that_cannot_be_stored_is_an_error() {
 
 // B9, A2
 #[tokio::test(start_paused = true)]
-async fn a_panic_or_a_cancellation_loses_nothing_whatever_a_drop_means() {
+async fn a_panic_or_a_cancellation_loses_nothing_even_inside_ack_on_drop() {
     for panics in [true, false] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 20);
-        let mut records = items(harness.instance("me").subscribe(horizon().ack_on_drop()).await);
+        let mut records = items(harness.instance("me").subscribe(horizon()).await);
         let items = if panics { records.map(ready).buffered(8).boxed() } else { records.by_ref().boxed() };
         let handled = items.handle(2, async |item: &Item| {
             sleep(if index(item) < 4 { millis(5) } else { seconds(10) }).await;
             assert!(index(item) < 4, "a bug");
             Ok::<_, Infallible>(())
         });
-        let ended = timeout(seconds(if panics { 60 } else { 5 }), AssertUnwindSafe(handled).catch_unwind()).await;
+        let ended = timeout(seconds(if panics { 60 } else { 5 }), AssertUnwindSafe(handled).catch_unwind());
+        let ended = in_drop_scope(ended).await;
         assert_eq!(ended.map(|ended| ended.is_err()).ok(), panics.then_some(true));
         sleep(seconds(if panics { 0 } else { 3 })).await;
         assert_eq!(left(&harness).await, ("after a3".into(), panics));

@@ -237,7 +237,7 @@ async fn a_pause_a_close_and_a_lost_lease_end_the_retries() {
     for event in ["pause", "close", "theft"] {
         let (harness, lookups) = (Harness::new(&["a"]), Lookups::default());
         harness.kinesis.put("a", 1);
-        let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+        let subscription = harness.instance("me").subscribe(horizon()).await;
         let (closer, pauser) = (subscription.closer(), subscription.pauser());
         let found = lookups.of(items(subscription), |_, _| fails_if(true)).for_each(async |_| ());
         let script = async {

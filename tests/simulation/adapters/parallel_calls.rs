@@ -247,7 +247,7 @@ async fn a_key_goes_on_only_once_its_late_call_has_ended() {
 async fn a_drop_of_the_step_aborts_its_calls_and_acknowledges_nothing() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 4);
-    let records = harness.instance("i").subscribe(horizon().ack_on_drop()).await;
+    let records = harness.instance("i").subscribe(horizon()).await;
     let stats = records.stats_handle();
     let client = Arc::new(());
     let clones = Arc::downgrade(&client);

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     Delivery, DeliveryStreamExt, KinesisPosition,
-    simulation::model::harness::{Harness, block_until, horizon, millis, name, seconds, within, works},
+    simulation::model::harness::{Harness, block_until, horizon, in_drop_scope, millis, name, seconds, works},
 };
 
 /// A decoder that counts its calls, and makes ten items of each record.
@@ -106,15 +106,12 @@ async fn the_parts_of_many_stopped_shards_do_not_add_up() {
 async fn records_that_are_decoded_ahead_pass_no_seek_and_a_drop_acknowledges_none() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 20);
-    let mut records = harness.instance("i").subscribe(horizon().ack_on_drop()).await;
+    let mut records = harness.instance("i").subscribe(horizon()).await;
     let seeker = records.seeker();
     let mut decoded = records.by_ref().decode_each(counting(&Arc::default())).parallel().threads(2);
     assert_eq!(name(&decoded.next().await.unwrap().unwrap()), "a0");
     seeker.seek(KinesisPosition::horizon()).await.unwrap();
-    assert_eq!(name(&decoded.next().await.unwrap().unwrap()), "a0");
-    drop(decoded);
-    // Later polls confirm the one drop of the program.
-    within(&mut records, seconds(2)).await.into_iter().for_each(Delivery::nack);
+    in_drop_scope(async move { assert_eq!(name(&decoded.next().await.unwrap().unwrap()), "a0") }).await;
     records.close().await;
     assert_eq!(harness.checkpoint("a").await, "after a0");
 }

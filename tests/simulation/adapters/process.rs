@@ -16,7 +16,9 @@ use crate::{
     engine::dead_letters::dead_letter::DeadLetter,
     error::KinesisError,
     position::KinesisPosition,
-    simulation::model::harness::{Harness, horizon, millis, name, names, next, range, seconds, within, works},
+    simulation::model::harness::{
+        Harness, horizon, in_drop_scope, millis, name, names, next, range, seconds, within, works,
+    },
     subscription::descriptor::KinesisStream,
     util::mutex::lock,
 };
@@ -155,10 +157,10 @@ async fn a_shard_has_one_batch_at_a_time_and_several_shards_run_at_once() {
 
 // A8, A2
 #[tokio::test(start_paused = true)]
-async fn a_dropped_future_gives_all_records_back_even_with_ack_on_drop_and_spends_no_attempt() {
+async fn a_dropped_future_gives_all_records_back_even_inside_ack_on_drop_and_spends_no_attempt() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 8);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let work = (&mut subscription).batches(4).unwrap().process(1, async |batch| {
         if batch.len() == 4 {
             return Err("poison");
@@ -166,7 +168,7 @@ async fn a_dropped_future_gives_all_records_back_even_with_ack_on_drop_and_spend
         sleep(seconds(60)).await;
         Ok(())
     });
-    run(work, millis(500)).await;
+    in_drop_scope(run(work, millis(500))).await;
     let mut again = within(&mut subscription, seconds(3)).await;
     again.sort_by_key(|delivery| name(delivery).to_owned());
     assert_eq!(names(&again), range("a", 0..8));
@@ -259,9 +261,9 @@ async fn a_batch_that_its_handler_keeps_is_settled_when_it_is_dropped() {
 async fn a_panic_of_the_handler_reaches_the_caller_and_acknowledges_nothing() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let work = (&mut subscription).batches(2).unwrap().process(1, async |_| -> Result<(), String> { panic!("poison") });
-    assert!(std::panic::AssertUnwindSafe(work).catch_unwind().await.is_err());
+    assert!(in_drop_scope(std::panic::AssertUnwindSafe(work).catch_unwind()).await.is_err());
     assert_eq!(names(&within(&mut subscription, seconds(3)).await), ["a0", "a1"]);
 }
 
@@ -302,14 +304,15 @@ async fn a_poison_record_at_the_tip_has_all_its_attempts_before_the_stream_ends(
 
 // A8, A3
 #[tokio::test(start_paused = true)]
-async fn a_batch_inside_the_error_of_its_handler_is_given_back_even_with_ack_on_drop() {
+async fn a_batch_inside_the_error_of_its_handler_is_given_back_even_inside_ack_on_drop() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 2);
     let (writer, gone) = mpsc::channel::<Arc<Batch>>(1);
     drop(gone);
-    let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-    let work = subscription.batches(2).unwrap().process(1, async |batch| writer.send(batch).await);
-    run(work, seconds(10)).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
+    let work = (&mut subscription).batches(2).unwrap().process(1, async |batch| writer.send(batch).await);
+    in_drop_scope(run(work, seconds(10))).await;
+    subscription.close().await;
     assert_eq!(harness.checkpoint("a").await, "at a0");
 }
 

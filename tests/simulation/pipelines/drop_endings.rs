@@ -1,4 +1,4 @@
-//! Under `ack_on_drop()`, a drop counts only once the program has polled the subscription a second later (A2).
+//! However a program that acknowledges by dropping ends, it has acknowledged only what it wrote (A2).
 
 use std::{
     collections::BTreeSet,
@@ -10,21 +10,20 @@ use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    steps::{EACH_ONCE, Item, Items, Transactions, index, items, look_up, run_for, split, tally, to_end, write},
-    targets::{Target, plain},
+    steps::{EACH_ONCE, Item, Items, index, items, look_up, run_for, split, tally, to_end, write},
+    targets::Target,
 };
 use crate::{
-    Batch, Commit, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt,
+    Batch, ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Subscription, TryChunkStreamExt,
+    ack_on_drop,
     simulation::{
-        model::harness::{CapturedLogs, Harness, millis, name, names, range, reliable, seconds, take, within},
+        model::harness::{
+            CapturedLogs, Harness, in_drop_scope, millis, name, names, range, reliable, seconds, take, within,
+        },
         positions::exactly_once::sink::Sink,
     },
     util::mutex::lock,
 };
-
-fn dropping() -> KinesisStream {
-    reliable().ack_on_drop()
-}
 
 fn failure() -> KinesisError {
     KinesisError::invalid("table", "missing")
@@ -38,7 +37,15 @@ struct Table {
 }
 
 impl Table {
-    async fn write<T>(self, item: crate::Delivery<T>) -> Result<(), KinesisError> {
+    fn write(self, item: Delivery) -> impl Future<Output = Result<(), KinesisError>> {
+        ack_on_drop(self.insert(item))
+    }
+
+    fn write_all(self, chunk: Vec<Delivery>) -> impl Future<Output = Result<(), KinesisError>> {
+        ack_on_drop(self.insert_all(chunk))
+    }
+
+    async fn insert(self, item: Delivery) -> Result<(), KinesisError> {
         sleep(millis(30 * (1 + name(&item)[1..].parse::<u64>().unwrap() % 7))).await;
         if self.refuses == Some(name(&item)) {
             return Err(failure());
@@ -47,7 +54,7 @@ impl Table {
         Ok(())
     }
 
-    async fn write_all(self, chunk: Vec<crate::Delivery>) -> Result<(), KinesisError> {
+    async fn insert_all(self, chunk: Vec<Delivery>) -> Result<(), KinesisError> {
         sleep(millis(400)).await;
         if chunk.iter().any(|item| self.refuses == Some(name(item))) {
             return Err(failure());
@@ -100,10 +107,107 @@ async fn left(harness: &Harness, stream: KinesisStream) -> BTreeSet<String> {
     names(&within(&mut subscription, seconds(30)).await).into_iter().map(str::to_owned).collect()
 }
 
+async fn assert_nothing_is_lost(harness: &Harness, table: &Table, case: &str) {
+    let left = left(harness, reliable().remember_acks()).await;
+    let all = ["a", "b"].into_iter().flat_map(|shard| range(shard, 0..120));
+    let lost: Vec<_> = all.filter(|name| !lock(&table.rows).contains(name) && !left.contains(name)).collect();
+    assert_eq!(lost, [""; 0], "{case}");
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn an_error_that_waits_in_a_chunk_loses_no_record() {
+    let (harness, table) = (two_shards(), Table::default());
+    let look_up = async |record: Result<Delivery, KinesisError>| {
+        let record = record?;
+        if name(&record) == "a5" { Err(failure()) } else { Ok(record) }
+    };
+    // The rows before the error are written, so that the checkpoint comes up to its record.
+    let write = async |chunk: Vec<Result<Delivery, KinesisError>>| {
+        for row in chunk {
+            table.clone().write(row?).await?;
+        }
+        Ok::<_, KinesisError>(())
+    };
+    let records = harness.instance("me").subscribe(reliable()).await;
+    let found = records.map(|record| ack_on_drop(look_up(record))).buffer_unordered(64);
+    let written = found.chunks_timeout(500, seconds(3)).map(Ok).map_ok(write).try_buffered(2).try_collect::<()>();
+    to_end(written).await.unwrap_err();
+    assert!(lock(&table.rows).contains("a4"));
+    assert_nothing_is_lost(&harness, &table, "").await;
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn an_error_in_an_ordered_buffer_a_task_or_a_timeout_loses_no_record() {
+    for case in ["buffered", "task", "timeout"] {
+        let (harness, table) = (two_shards(), Table { refuses: Some("a5"), ..Table::default() });
+        let write = |record: Delivery| {
+            let delay = match name(&record) {
+                // The error waits behind this call, while later records fill the buffer.
+                "a4" => 3_000,
+                "a5" if case == "timeout" => 60_000,
+                _ => 0,
+            };
+            let table = table.clone();
+            let call = ack_on_drop(sleep(millis(delay)).then(|()| table.insert(record)));
+            match case {
+                "buffered" => call.boxed(),
+                "task" => tokio::spawn(call).map(Result::unwrap).boxed(),
+                _ => timeout(seconds(if delay > 3_000 { 1 } else { 5 }), call)
+                    .map(|it| it.map_err(|_| failure())?)
+                    .boxed(),
+            }
+        };
+        let records = harness.instance("me").subscribe(reliable()).await;
+        to_end(records.map_ok(write).try_buffered(1_000).try_collect::<()>()).await.unwrap_err();
+        assert_nothing_is_lost(&harness, &table, case).await;
+    }
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn a_service_that_swallows_its_errors_loses_no_record_in_an_outage() {
+    let (harness, table) = (Harness::new(&["a"]), Table::default());
+    let write = async |record: Delivery| {
+        if (10_000..70_000).contains(&harness.millis()) { Err(failure()) } else { table.clone().insert(record).await }
+    };
+    let records = harness.instance("me").subscribe(reliable()).await.close_on(sleep(seconds(300)));
+    let service = records.map_ok(|record| ack_on_drop(write(record)).map(|_| Ok(()))).try_buffer_unordered(64);
+    let produce = async {
+        for _ in 0..900 {
+            harness.kinesis.put("a", 1);
+            sleep(millis(100)).await;
+        }
+    };
+    tokio::join!(service.try_collect::<()>(), produce).0.unwrap();
+    assert_eq!(lock(&table.rows).len(), 900);
+    assert_eq!(left(&harness, reliable()).await.len(), 0);
+}
+
+// A2, B6
+#[tokio::test(start_paused = true)]
+async fn a_job_may_collect_its_records_write_them_and_drop_them() {
+    for collects_inside in [false, true] {
+        let (harness, table, logs) = (two_shards(), Table::default(), CapturedLogs::new());
+        let records = harness.instance("me").subscribe(reliable().stop_at_tip()).await;
+        let context = Arc::clone(records.context());
+        if collects_inside {
+            ack_on_drop(async { table.clone().insert_all(records.try_collect().await?).await }).await.unwrap();
+        } else {
+            table.clone().write_all(records.try_collect().await.unwrap()).await.unwrap();
+        }
+        context.close().await;
+        context.outcome_at_shutdown().unwrap();
+        assert_eq!((lock(&table.rows).len(), left(&harness, reliable()).await.len()), (240, 0));
+        assert_eq!(logs.with("ack_on_drop"), [""; 0]);
+    }
+}
+
 // A2
 #[tokio::test(start_paused = true)]
 async fn neither_an_error_nor_a_cancellation_loses_a_record() {
-    let streams: [fn() -> KinesisStream; 3] = [dropping, || dropping().remember_acks(), || dropping().stop_at_tip()];
+    let streams: [fn() -> KinesisStream; 3] = [reliable, || reliable().remember_acks(), || reliable().stop_at_tip()];
     let endings = [(Some("a0"), 99_000), (Some("b77"), 99_000), (Some("a119"), 99_000), (None, 700), (None, 2_900)];
     for (number, program) in PROGRAMS.iter().enumerate() {
         for (stream, (refuses, cancel_at)) in streams.iter().flat_map(|stream| endings.map(|end| (stream, end))) {
@@ -114,10 +218,8 @@ async fn neither_an_error_nor_a_cancellation_loses_a_record() {
             // The process lives on for a while.
             sleep(seconds(3)).await;
             subscription.close().await;
-            let left = left(&harness, reliable().remember_acks()).await;
-            let all = ["a", "b"].into_iter().flat_map(|shard| range(shard, 0..120));
-            let lost: Vec<_> = all.filter(|name| !lock(&table.rows).contains(name) && !left.contains(name)).collect();
-            assert_eq!(lost, [""; 0], "program {number}, {refuses:?}, {cancel_at} ms, {:?}", stream());
+            let case = format!("program {number}, {refuses:?}, {cancel_at} ms, {:?}", stream());
+            assert_nothing_is_lost(&harness, &table, &case).await;
         }
     }
 }
@@ -130,9 +232,9 @@ async fn a_graceful_close_and_the_end_of_a_job_repeat_no_record() {
             let (harness, table, logs) = (two_shards(), Table::default(), CapturedLogs::new());
             let instance = harness.instance("me");
             let mut subscription = if is_job {
-                instance.subscribe(dropping().stop_at_tip().drain_timeout(millis(500))).await
+                instance.subscribe(reliable().stop_at_tip().drain_timeout(millis(500))).await
             } else {
-                instance.subscribe(dropping()).await.close_on(sleep(millis(1_900)))
+                instance.subscribe(reliable()).await.close_on(sleep(millis(1_900)))
             };
             to_end(program(&mut subscription, table.clone())).await.unwrap();
             let report = subscription.close().await;
@@ -145,105 +247,15 @@ async fn a_graceful_close_and_the_end_of_a_job_repeat_no_record() {
     }
 }
 
-// A2
-#[tokio::test(start_paused = true)]
-async fn take_while_does_not_acknowledge_the_record_at_which_it_stops() {
-    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-    harness.kinesis.put("a", 10);
-    let mut subscription = harness.instance("me").subscribe(dropping()).await;
-    let before = (&mut subscription).try_take_while(|record| ready(Ok(name(record) != "a4")));
-    before.map_ok(crate::Delivery::ack).try_collect::<()>().await.unwrap();
-    let report = subscription.close().await;
-    assert_eq!((harness.checkpoint("a").await.as_str(), report.acknowledged, report.left), ("after a3", 4, 6));
-    assert_eq!(logs.with("call `ack`").len(), 1);
-    assert!(harness.millis() < 2_500);
-}
-
-// A2, A5
-#[tokio::test(start_paused = true)]
-async fn the_wait_holds_back_no_capacity_no_key_and_no_record_of_a_closed_shard() {
-    for max_in_flight in [1, 100] {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put_keys("a", &"k".repeat(500));
-        harness.kinesis.split("a", ["b", "c"]);
-        harness.kinesis.put("b", 1);
-        let subscription = harness.instance("me").subscribe(dropping().max_in_flight(max_in_flight)).await;
-        let mut handled = items(subscription).buffer_by_key(8, |_| ready(Ok::<_, KinesisError>(())));
-        assert_eq!((&mut handled).take(500).count().await, 500);
-        assert!(harness.millis() < 500, "{} ms", harness.millis());
-        handled.try_next().await.unwrap();
-        assert!(harness.millis() < 2_000, "the child starts after {} ms", harness.millis());
-    }
-}
-
-// A2, H1
-#[tokio::test(start_paused = true)]
-async fn the_end_of_a_shard_is_not_stored_before_its_last_drop_counts() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
-    harness.kinesis.split("a", ["b", "c"]);
-    let mut subscription = harness.instance("me").subscribe(dropping()).await;
-    drop(take(&mut subscription, 3).await);
-    sleep(seconds(30)).await;
-    assert_eq!(harness.checkpoint("a").await, "at a0");
-    within(&mut subscription, millis(100)).await;
-    assert_eq!(harness.checkpoint("a").await, "SHARD_END");
-}
-
-// A2, A3
-#[tokio::test(start_paused = true)]
-async fn a_drop_delays_only_the_checkpoints_that_would_pass_it() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
-    let mut subscription = harness.instance("me").subscribe(dropping()).await;
-    let [first, second, third] = take(&mut subscription, 3).await.try_into().unwrap();
-    drop(second);
-    assert_eq!((first.commit().await.unwrap(), third.commit().await.unwrap()), (Commit::Stored, Commit::Deferred));
-    within(&mut subscription, millis(990)).await;
-    sleep(seconds(5)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a0");
-    within(&mut subscription, millis(1_100)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a2");
-}
-
-// A2, A9
-#[tokio::test(start_paused = true)]
-async fn one_dropped_part_makes_its_record_wait() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(dropping()).await;
-    let mut parts = take(&mut subscription, 1).await.remove(0).split(|_| [0, 1]);
-    drop(parts.remove(0));
-    parts.remove(0).ack();
-    sleep(seconds(5)).await;
-    assert_eq!(harness.checkpoint("a").await, "at a0");
-    within(&mut subscription, millis(1_100)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a0");
-}
-
-// A2, A17
-#[tokio::test(start_paused = true)]
-async fn drops_that_count_are_remembered_behind_an_unsettled_record() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 4);
-    let mut subscription = harness.instance("me").subscribe(dropping().remember_acks()).await;
-    let [first, second, third, fourth] = take(&mut subscription, 4).await.try_into().unwrap();
-    drop((second, third));
-    within(&mut subscription, seconds(3)).await;
-    drop((fourth, subscription));
-    sleep(seconds(1)).await;
-    drop(first);
-    assert_eq!(Vec::from_iter(left(&harness, reliable().remember_acks()).await), ["a0", "a3"]);
-}
-
 // A2, E6
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_no_dropped_record() {
     let (harness, handled) = (Harness::new(&["a", "b"]), Mutex::new(Vec::new()));
     let serve = async |owner, after| {
         sleep(seconds(after)).await;
-        let subscription = harness.instance(owner).subscribe(dropping()).await;
-        items(subscription).for_each(async |item| lock(&handled).push(item.unwrap().payload().clone())).await;
+        let subscription = harness.instance(owner).subscribe(reliable()).await;
+        let handle = async |item: Result<Item, _>| lock(&handled).push(item.unwrap().payload().clone());
+        items(subscription).for_each(|item| in_drop_scope(handle(item))).await;
     };
     let produce = async {
         for _ in 0..400 {
@@ -254,34 +266,6 @@ async fn a_hand_over_repeats_no_dropped_record() {
     };
     run_for(45, futures::future::join3(serve("one", 0), serve("other", 5), produce)).await;
     assert_eq!((harness.takes().await, lock(&handled).len()), (3, 800));
-}
-
-// A2, B6
-#[tokio::test(start_paused = true)]
-async fn a_job_that_drops_its_records_after_the_end_fails_and_recommends_ack() {
-    for acks in [false, true] {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 10);
-        let subscription = harness.instance("me").subscribe(dropping().stop_at_tip()).await;
-        let context = Arc::clone(subscription.context());
-        let records: Vec<_> = to_end(subscription.try_collect()).await.unwrap();
-        records.into_iter().filter(|_| acks).for_each(crate::Delivery::ack);
-        context.close().await;
-        let error = context.outcome_at_shutdown().err().map(|error| error.to_string());
-        assert_eq!(error.as_ref().map(|error| error.contains("call `ack`")), (!acks).then_some(true), "{error:?}");
-        assert_eq!(harness.checkpoint("a").await, if acks { "after a9" } else { "at a0" });
-    }
-}
-
-// A2, B6
-#[tokio::test(start_paused = true)]
-async fn a_step_after_take_fails_if_its_last_drops_cannot_count() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 10);
-    let subscription = harness.instance("me").subscribe(dropping()).await;
-    let odd = items(subscription).try_filter(|item| ready(index(item) % 2 == 1)).take(3);
-    let error = to_end(odd.handle(4, async |_: &Item| anyhow::Ok(())).into_future()).await.unwrap_err();
-    assert!(error.to_string().contains("call `ack`"), "{error}");
 }
 
 // A2, Z4
@@ -298,25 +282,10 @@ async fn no_position_of_a_sink_passes_a_record_whose_lookup_has_failed() {
             if fails { Err(failure()) } else { Ok(item) }
         };
         let failing = |items| rows(items).map_ok(look_up).try_buffer_unordered(64).boxed();
-        target.serve(&harness, dropping(), || (), failing).await.unwrap_err();
-        target.serve(&harness, dropping(), || (), rows).await.unwrap();
+        target.serve(&harness, reliable(), || (), failing).await.unwrap_err();
+        target.serve(&harness, reliable(), || (), rows).await.unwrap();
         let expected = if parts == 0 { range("a", 0..10) } else { super::steps::parts(10, parts) };
         assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {parts} parts");
-    }
-}
-
-// A2, Z4
-#[tokio::test(start_paused = true)]
-async fn a_filter_that_drops_before_a_sink_delays_it_by_a_second() {
-    for (kind, target) in Target::all().into_iter().enumerate() {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 1_000);
-        let even = |records| items(records).try_filter(|item| ready(index(item).is_multiple_of(2))).boxed();
-        to_end(target.run(&harness, dropping().stop_at_tip(), even)).await.unwrap();
-        let expected = range("a", 0..1_000).into_iter().step_by(2).collect();
-        assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}");
-        // `run` waits for 5 s at its end.
-        assert!(harness.millis() < 8_000, "{kind}: {} ms", harness.millis());
     }
 }
 
@@ -326,7 +295,7 @@ async fn into_chunks(items: Items, kind: usize, sink: &Sink) -> Result<(), Kines
         return items.try_chunks_timeout(100, millis(500)).process_chunks(|chunk| write(sink, &chunk)).await;
     }
     let write = async |batch: Batch<String>| {
-        _ = write(sink, &batch).await;
+        in_drop_scope(async move { _ = write(sink, &batch).await }).await;
         Ok(())
     };
     if kind == 2 {
@@ -348,7 +317,7 @@ async fn no_position_of_a_chunk_passes_a_record_whose_lookup_has_failed_behind_a
                 sleep(millis(if fails { 20 } else { 5 })).await;
                 if fails { Err(failure()) } else { Ok(item) }
             };
-            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(dropping())).await;
+            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(reliable())).await;
             let records = items(subscription.close_on(sleep(seconds(20))));
             let found = if is_by_shard {
                 records.buffer_by_shard(8, look_up).boxed()
@@ -376,13 +345,13 @@ fn failing_lookup(items: Items, fails: impl Fn(&Item) -> bool + Send + 'static) 
 async fn the_position_of_a_failed_write_does_not_cover_a_drop_in_the_retry() {
     let (harness, sink) = (Harness::new(&["a"]), Sink::default());
     harness.kinesis.put("a", 10);
-    let subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+    let subscription = harness.instance("me").subscribe(sink.resumes(reliable())).await;
     let found = failing_lookup(items(subscription), |item| item.payload() == "a3" && item.attempt() > 1);
     let write_retry = |chunk: Vec<Item>| {
         let is_retry = chunk[0].attempt() > 1;
         let batch = Batch::from_iter(chunk);
         if is_retry {
-            drop(write(&sink, &batch));
+            in_drop_scope(async { drop((write(&sink, &batch), batch)) }).now_or_never().unwrap();
         } else {
             assert_eq!(batch.sink_positions().len(), 1);
             batch.nack();
@@ -392,39 +361,9 @@ async fn the_position_of_a_failed_write_does_not_cover_a_drop_in_the_retry() {
     to_end(found.try_chunks_timeout(100, millis(500)).try_for_each_chunk(write_retry)).await.unwrap_err();
     assert_eq!(sink.rows().len(), 9);
     sleep(seconds(5)).await;
-    let subscription = harness.instance("next").subscribe(sink.resumes(dropping().stop_at_tip())).await;
+    let subscription = harness.instance("next").subscribe(sink.resumes(reliable().stop_at_tip())).await;
     to_end(into_chunks(items(subscription), 1, &sink)).await.unwrap();
     assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0);
-}
-
-// A2, Z4
-#[tokio::test(start_paused = true)]
-async fn a_lookup_that_reads_the_position_of_its_record_is_not_taken_for_the_sink() {
-    let reading = |items: Items| {
-        failing_lookup(items.resequence().boxed(), |item| {
-            _ = item.sink_position();
-            item.payload() == "a3"
-        })
-    };
-    for (kind, target) in Target::all().into_iter().enumerate() {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 10);
-        target.serve(&harness, dropping(), || (), reading).await.unwrap_err();
-        target.serve(&harness, dropping(), || (), plain).await.unwrap();
-        assert_eq!(target.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
-    }
-    for kind in 0..3 {
-        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
-        harness.kinesis.put("a", 10);
-        for fails in [true, false] {
-            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(dropping())).await;
-            let records = items(subscription.close_on(sleep(seconds(20))));
-            let found = if fails { reading(records) } else { records };
-            assert_eq!(to_end(into_chunks(found, kind, &sink)).await.is_err(), fails);
-            sleep(seconds(5)).await;
-        }
-        assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "chunks of kind {kind}");
-    }
 }
 
 // A2, Z4
@@ -434,7 +373,7 @@ async fn rows_that_are_written_beyond_their_position_do_not_keep_the_next_positi
         let (harness, sink) = (Harness::new(&["a"]), Sink::default());
         harness.kinesis.put("a", 1_000);
         for owner in ["me", "next"] {
-            let records = items(harness.instance(owner).subscribe(sink.resumes(dropping().stop_at_tip())).await);
+            let records = items(harness.instance(owner).subscribe(sink.resumes(reliable().stop_at_tip())).await);
             let takes = |item: &Item| millis(if index(item).is_multiple_of(7) { 30 } else { 1 });
             let rows = if has_parts { split(records, 3) } else { look_up(records, 64, takes) };
             to_end(into_chunks(rows, kind, &sink)).await.unwrap();
@@ -455,31 +394,12 @@ async fn a_batch_without_a_position_is_acknowledged_by_a_drop_only_if_it_was_rea
     for (end, redelivered) in endings {
         let (harness, sink) = (Harness::new(&["a"]), Sink::default());
         harness.kinesis.put("a", 3);
-        let mut subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+        let mut subscription = harness.instance("me").subscribe(sink.resumes(reliable())).await;
         let mut first = take(&mut subscription, 3).await;
         let batch = Batch::from_iter(first.split_off(1));
         assert!(batch.sink_positions().is_empty());
-        end(batch);
+        in_drop_scope(async { end(batch) }).await;
         assert_eq!(within(&mut subscription, seconds(10)).await.len(), redelivered);
-    }
-}
-
-// A2, B6
-#[tokio::test(start_paused = true)]
-async fn a_sink_after_take_fails_if_a_drop_keeps_its_rows_back() {
-    for drops in [true, false] {
-        for (kind, target) in Target::all().into_iter().enumerate() {
-            let harness = Harness::new(&["a"]);
-            harness.kinesis.put("a", 100);
-            let keeps = |item: &Item| index(item).is_multiple_of(2);
-            let first_five = |records| match items(records) {
-                records if drops => records.try_filter(move |item| ready(keeps(item))).take(5).boxed(),
-                records => records.filter_acking(keeps).take(5).boxed(),
-            };
-            let written = to_end(target.run(&harness, dropping(), first_five)).await;
-            let lost = target.tally(&[range("a", 0..10).into_iter().step_by(2).collect()]).await.lost;
-            assert_eq!((written.is_err(), lost > 0), (drops, drops), "{kind}: {written:?}");
-        }
     }
 }
 
@@ -490,7 +410,7 @@ async fn no_record_of_a_shard_is_written_after_a_failed_write_of_the_one_before(
     harness.kinesis.put("a", 10);
     let write = |item: Item| {
         let sink = &sink;
-        async move {
+        ack_on_drop(async move {
             let position = item.sink_position();
             if item.payload() == "a3" {
                 sleep(millis(20)).await;
@@ -498,83 +418,51 @@ async fn no_record_of_a_shard_is_written_after_a_failed_write_of_the_one_before(
             }
             sink.write(&position, vec![(position.clone(), item.payload().clone())]).unwrap();
             Ok(())
-        }
+        })
     };
-    let subscription = harness.instance("me").subscribe(sink.resumes(dropping())).await;
+    let subscription = harness.instance("me").subscribe(sink.resumes(reliable())).await;
     to_end(items(subscription).buffer_by_shard(8, write).try_collect::<()>()).await.unwrap_err();
     assert_eq!(sink.rows(), range("a", 0..3));
 }
 
-// A2, B6, Z4
-#[tokio::test(start_paused = true)]
-async fn a_job_fails_if_a_drop_keeps_the_last_position_of_its_chunks_back() {
-    for (kind, drops) in [(0, true), (0, false), (1, true), (1, false)] {
-        let (harness, sink, logs) = (Harness::new(&["a"]), Sink::default(), CapturedLogs::new());
-        harness.kinesis.put("a", 300);
-        let records = items(harness.instance("me").subscribe(sink.resumes(dropping().stop_at_tip())).await);
-        let keeps = |item: &Item| index(item) % 10 != 3;
-        let kept = if drops {
-            records.try_filter(move |item| ready(keeps(item))).boxed()
-        } else {
-            records.filter_acking(keeps).boxed()
-        };
-        let error = to_end(into_chunks(kept, kind, &sink)).await.err().map(|error| error.to_string());
-        assert_eq!(error.as_ref().map(|error| error.contains("`filter_acking`")), drops.then_some(true), "{error:?}");
-        assert_eq!(logs.with("keeps the sink's position back").len(), usize::from(drops), "{kind}");
-        assert_eq!(sink.rows().len(), 270);
-    }
-}
-
-// A2, A5, Z4
-#[tokio::test(start_paused = true)]
-async fn a_record_that_is_dropped_after_its_position_was_taken_holds_no_capacity() {
-    let (harness, sink) = (Harness::new(&["a"]), Sink::default());
-    harness.kinesis.put("a", 100);
-    let stream = sink.resumes(dropping().max_in_flight(1).stop_at_tip());
-    let write = |item: Item| {
-        sink.write(&item.sink_position(), vec![(item.sink_position(), item.payload().clone())]).unwrap();
-        ready(Ok::<_, KinesisError>(()))
+/// Leaves out `a6` in a scope that holds it for two seconds, and then ends with `result`.
+fn leaving_out(items: Items, result: fn() -> Result<(), KinesisError>) -> Items {
+    let keep = move |item: Item| {
+        ack_on_drop(async move {
+            if item.payload() != "a6" {
+                return Ok(Some(item));
+            }
+            drop(item);
+            sleep(seconds(2)).await;
+            result().map(|()| None)
+        })
     };
-    let written = items(harness.instance("me").subscribe(stream).await).buffer_by_shard(8, write);
-    to_end(written.try_collect::<()>()).await.unwrap();
-    assert_eq!(sink.rows().len(), 100);
-    assert!(harness.millis() < 3_000, "{} ms", harness.millis());
+    items.map_ok(keep).try_buffer_unordered(8).try_filter_map(|kept| ready(Ok(kept))).boxed()
 }
 
-// A2, L9
+// A2, Z4
 #[tokio::test(start_paused = true)]
-async fn a_close_waits_for_the_poll_that_follows_a_long_call_for_another_shard() {
-    let harness = Harness::new(&["a", "b"]);
-    harness.kinesis.put("a", 1);
-    harness.kinesis.put("b", 1);
-    let mut subscription = harness.instance("me").subscribe(dropping()).await.close_on(sleep(seconds(1)));
-    for _record in take(&mut subscription, 2).await {
-        sleep(seconds(5)).await;
+async fn no_position_passes_a_record_that_a_scope_holds() {
+    let fails = || Err(failure());
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        target.serve(&harness, reliable(), || (), |items| leaving_out(items, fails)).await.unwrap_err();
+        assert!(target.tally(&[range("a", 0..10)]).await.lost >= 4, "{kind}");
+        target.serve(&harness, reliable(), || (), |items| leaving_out(items, || Ok(()))).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..6), range("a", 7..10)]).await, EACH_ONCE, "{kind}");
     }
-    assert!(to_end(subscription.next()).await.is_none());
-    assert!(harness.millis() < 12_000, "{} ms", harness.millis());
-    assert_eq!(left(&harness, reliable()).await.len(), 0);
-}
-
-// A2, L9
-#[tokio::test(start_paused = true)]
-async fn a_program_that_writes_at_the_end_of_the_stream_gets_a_quarter_of_the_drain() {
-    let harness = two_shards();
-    let mut subscription = harness.instance("me").subscribe(dropping()).await.close_on(sleep(seconds(5)));
-    let records: Vec<_> = to_end((&mut subscription).try_collect()).await.unwrap();
-    sleep(seconds(4)).await;
-    records.into_iter().for_each(crate::Delivery::ack);
-    assert!(subscription.close().await.is_clean());
-    assert_eq!(left(&harness, reliable()).await.len(), 0);
-}
-
-// A2, L9
-#[tokio::test(start_paused = true)]
-async fn a_close_does_not_wait_long_for_a_drop_before_a_sink_that_has_failed() {
-    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
-    harness.kinesis.put("a", 3);
-    let mut subscription = harness.instance("me").subscribe(table.resumes(dropping())).await;
-    drop(take(&mut subscription, 3).await);
-    subscription.close().await;
-    assert!(harness.millis() < 3_000, "{} ms", harness.millis());
+    for (kind, is_resequenced) in [0, 1, 2].into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 10);
+        for is_first in [true, false] {
+            let subscription = harness.instance(&is_first.to_string()).subscribe(sink.resumes(reliable())).await;
+            let records = items(subscription.close_on(sleep(seconds(20))));
+            let records = if is_resequenced { records.resequence().boxed() } else { records };
+            let rows = if is_first { leaving_out(records, fails) } else { records };
+            assert_eq!(to_end(into_chunks(rows, kind, &sink)).await.is_err(), is_first);
+            sleep(seconds(5)).await;
+        }
+        assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "chunks of kind {kind}, {is_resequenced}");
+    }
 }

@@ -1,23 +1,28 @@
-//! With `ack_on_drop()`, the end of a call acknowledges, and the drop of a pipeline does not (A2).
+//! An `ack_on_drop` around a whole pipeline acknowledges nothing that a step holds or cancels, and says when it is a
+//! mistake (A2).
 
 use std::{
     collections::BTreeSet,
-    future::ready,
+    convert::Infallible,
+    future::{pending, ready},
     sync::{Arc, Mutex},
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{FutureExt, SinkExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use kinesis_stream_seeds::{Rng, seeds};
-use tokio::{
-    task::coop::unconstrained,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
-use super::steps::{Item, Items, in_chunks, index, items, look_up, to_end};
+use super::steps::{Bucket, Item, Items, Transactions, files, in_chunks, index, items, split, to_end};
 use crate::{
-    ChunkStreamExt, DeliveryStreamExt, KinesisError,
-    engine::state::lifecycle::CloseCause,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, millis, seconds},
+    ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Outgoing, Subscription,
+    TryChunkStreamExt, ack_on_drop,
+    simulation::{
+        model::{
+            harness::{CapturedLogs, Harness, horizon, in_drop_scope, millis, name, seconds},
+            put_service::{Outcome, PutService},
+        },
+        publishing,
+    },
     util::mutex::lock,
 };
 
@@ -26,91 +31,113 @@ async fn slow(item: Item) -> Result<Item, KinesisError> {
     Ok(item)
 }
 
-/// Steps that hold deliveries, and keep their source until they are dropped.
-const HOLDERS: [fn(Items) -> Items; 6] = [
-    |items| items.map_ok(slow).try_buffer_unordered(64).boxed(),
-    |items| items.map_ok(slow).try_buffered(64).boxed(),
-    |items| items.buffer_by_key(64, slow).boxed(),
-    |items| items.and_then(slow).boxed(),
-    in_chunks,
-    |items| items.chunks_timeout(20, seconds(3)).flat_map(stream::iter).boxed(),
+async fn hang<T>(_: T) -> Result<(), Infallible> {
+    pending().await
+}
+
+/// Polls a stream that is to yield nothing.
+fn idle<'a, T: Send + 'a>(stream: impl futures::Stream<Item = T> + Send + 'a) -> BoxFuture<'a, ()> {
+    stream.for_each(async |_| unreachable!("the step holds its records")).boxed()
+}
+
+/// Takes one item, settles nothing, and then waits.
+fn after_one<'a, T: Send + 'a>(stream: impl futures::Stream<Item = T> + Send + 'a) -> BoxFuture<'a, ()> {
+    async move {
+        let mut stream = std::pin::pin!(stream);
+        let _first = std::mem::ManuallyDrop::new(stream.next().await);
+        pending::<()>().await;
+    }
+    .boxed()
+}
+
+/// Returns the records, of which the first stays in a lookup, and their owner. While that lives, the subscription
+/// outlasts its pipeline, and so accepts acks.
+fn lend(subscription: Subscription) -> (Items, Arc<Mutex<Items>>) {
+    let owner = Arc::new(Mutex::new(items(subscription)));
+    let lent = Arc::clone(&owner);
+    let records = stream::poll_fn(move |cx| lock(&lent).poll_next_unpin(cx));
+    let look_up = |item: Item| if index(&item) == 0 { slow(item).boxed() } else { ready(Ok(item)).boxed() };
+    (records.map_ok(look_up).try_buffer_unordered(64).boxed(), owner)
+}
+
+/// Each step of the library, while it holds records that nothing has written.
+const STEPS: [fn(Items) -> BoxFuture<'static, ()>; 16] = [
+    |items| idle(items.chunks_timeout(500, seconds(60))),
+    |items| idle(items.try_chunks_timeout(500, seconds(60))),
+    |items| idle(items.batches(500).unwrap().max_wait(seconds(60))),
+    |items| idle(items.buffer_by_key(4, slow)),
+    |items| idle(items.buffer_by_shard(4, slow)),
+    |items| idle(items.map_retrying(4, async |_: &Item| hang(()).await)),
+    |items| idle(items.resequence()),
+    |items| idle(items.fold_by_shard(|_| (), |(), _| Ok::<_, Infallible>(1))),
+    |items| after_one(items.split_each(|name: &String| Ok::<_, Infallible>([name.clone(), name.clone()]))),
+    |items| after_one(items.decode_each(|name: &String| Ok::<_, Infallible>(name.clone())).parallel()),
+    |items| items.handle(4, async |_: &Item| hang(()).await).into_future().map(drop).boxed(),
+    |items| items.batches(4).unwrap().process(2, hang).map(drop).boxed(),
+    |items| items.try_chunks_timeout(4, millis(10)).process_chunks(hang).map(drop).boxed(),
+    |items| items.chunks_timeout(4, millis(10)).for_each_chunk(|chunk| hang(chunk).map(drop)).boxed(),
+    |items| {
+        let chunks = items.try_chunks_timeout(4, millis(10));
+        chunks.try_for_each_chunk(|chunk| hang(chunk).map(|_| Ok(()))).map(drop).boxed()
+    },
+    |mut items| {
+        async move {
+            let mut sink = publishing::sink(&PutService::new(|_, _| Outcome::Hangs), publishing::to());
+            // The first one cannot be sent, so the sink refuses it at once.
+            for size in [20 << 20, 1, 1] {
+                let (_, acker) = items.next().await.unwrap().unwrap().into_parts();
+                _ = sink.feed((Outgoing::new("key", vec![0; size]), acker)).await;
+            }
+            after_one(items.resequence()).await;
+        }
+        .boxed()
+    },
 ];
 
 // A2
 #[tokio::test(start_paused = true)]
-async fn a_pipeline_that_is_dropped_during_a_close_acknowledges_nothing() {
-    // A step with room has seen the end of the subscription, and a full one has not.
-    for (records, is_bounded) in [(100, false), (10, false), (10, true)] {
-        for (number, hold) in HOLDERS[..4].iter().enumerate() {
-            let harness = Harness::new(&["a"]);
-            harness.kinesis.put("a", records);
-            let instance = harness.instance("me");
-            let subscription = if is_bounded {
-                instance.subscribe(horizon().ack_on_drop().stop_at_tip()).await
-            } else {
-                instance.subscribe(horizon().ack_on_drop()).await.close_on(sleep(seconds(1)))
-            };
-            let closer = subscription.closer();
-            timeout(seconds(8), hold(items(subscription)).count()).await.unwrap_err();
-            closer.close().await;
-            assert_eq!(harness.checkpoint("a").await, "at a0", "step {number}, {records} records, {is_bounded}");
-            assert!(harness.millis() < 10_500);
-        }
+async fn a_scope_acknowledges_nothing_that_a_step_holds_or_cancels() {
+    for (number, step) in STEPS.iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put_keys("a", &"klmnop".repeat(5));
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let stats = subscription.stats_handle();
+        let (found, _owner) = lend(subscription);
+        in_drop_scope(timeout(seconds(3), step(found))).await.unwrap_err();
+        let shard = &stats.snapshot().shards[0];
+        assert!(shard.given_back > 0, "step {number}");
+        assert_eq!(shard.acked, 0, "step {number}");
     }
 }
 
-// A2
+// A2, Z4
 #[tokio::test(start_paused = true)]
-async fn a_pipeline_that_is_dropped_just_after_the_end_of_its_bounded_read_acknowledges_nothing() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 10);
-    let subscription = harness.instance("me").subscribe(horizon().ack_on_drop().stop_at_tip()).await;
-    let context = Arc::clone(subscription.context());
-    // The only chunk is not full, so it goes out at the end of the read.
-    let mut calls = HOLDERS[0](items(subscription).chunks(500).flat_map(stream::iter).boxed());
-    while context.lifecycle.is_running() {
-        timeout(millis(2), calls.next()).await.unwrap_err();
+async fn a_scope_acknowledges_nothing_that_a_built_in_sink_holds() {
+    for is_archive in [false, true] {
+        let (harness, table, archive) = (Harness::new(&["a"]), Transactions::default(), Bucket::default().archive());
+        harness.kinesis.put("a", 10);
+        let stream = if is_archive { archive.resume(horizon()) } else { table.resumes(horizon()) };
+        let subscription = harness.instance("me").subscribe(stream).await;
+        let stats = subscription.stats_handle();
+        let (found, _owner) = lend(subscription);
+        let written = async {
+            if is_archive { archive.write(found, files(60)).await } else { table.write(found, |_| Ok(())).await }
+        };
+        in_drop_scope(timeout(seconds(3), written)).await.unwrap_err();
+        assert_eq!(stats.snapshot().shards[0].acked, 0, "{is_archive}");
     }
-    timeout(millis(2), calls.next()).await.unwrap_err();
-    drop(calls);
-    context.close().await;
-    assert_eq!(harness.checkpoint("a").await, "at a0");
 }
 
-// A2
-#[tokio::test(start_paused = true)]
-async fn slow_calls_acknowledge_by_drop_before_the_subscription_ends() {
-    let chains: [fn(Items) -> Items; 5] = [
-        |items| items,
-        |items| items.chain(stream::empty()).boxed(),
-        |items| stream::select_all([items]).chunks_timeout(64, seconds(3)).flat_map(stream::iter).boxed(),
-        |items| look_up(items, 64, |_| seconds(6)),
-        |items| look_up(items.chain(stream::empty()).boxed(), 64, |_| seconds(6)),
-    ];
-    for (is_bounded, call) in [(false, 0), (false, 6), (true, 0), (true, 6)] {
-        for (number, chain) in chains.iter().enumerate() {
-            let harness = Harness::new(&["a"]);
-            harness.kinesis.put("a", 40);
-            let instance = harness.instance("me");
-            let subscription = if is_bounded {
-                instance.subscribe(horizon().ack_on_drop().stop_at_tip()).await
-            } else {
-                instance.subscribe(horizon().ack_on_drop()).await.close_on(sleep(seconds(1)))
-            };
-            let closer = subscription.closer();
-            let write = async |item: Result<Item, _>| {
-                assert!(item.as_ref().is_ok_and(|item| item.payload().starts_with('a')));
-                if call > 0 {
-                    sleep(seconds(call)).await;
-                }
-                drop(item);
-            };
-            to_end(chain(items(subscription)).for_each_concurrent(64, write)).await;
-            assert!(closer.close().await.is_clean());
-            assert_eq!(harness.checkpoint("a").await, "after a39", "chain {number}, {call} s, {is_bounded}");
-        }
-    }
-}
+/// Steps that hold deliveries, and keep their source until they are dropped.
+const HOLDERS: [fn(Items) -> Items; 7] = [
+    |items| items.map_ok(slow).try_buffer_unordered(64).boxed(),
+    |items| items.map_ok(slow).try_buffered(64).boxed(),
+    |items| items.buffer_by_key(64, slow).boxed(),
+    |items| items.and_then(slow).boxed(),
+    |items| split(items, 1),
+    in_chunks,
+    |items| items.chunks_timeout(20, seconds(3)).flat_map(stream::iter).boxed(),
+];
 
 // A2
 #[tokio::test(start_paused = true)]
@@ -119,18 +146,19 @@ async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_only_what_it_
         let mut rng = Rng(seed);
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", &"klm".repeat(1 + rng.index(40)));
-        let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+        let subscription = harness.instance("me").subscribe(horizon()).await;
         let closer = subscription.closer();
         let mut pipeline = items(subscription.close_on(sleep(millis(500 + rng.below(15_000)))));
         for _ in 0..=rng.below(3) {
             pipeline = rng.pick(&HOLDERS)(pipeline);
         }
         let written = Mutex::new(BTreeSet::new());
-        let write = |item: Item| {
+        let write = async |item: Item| {
             lock(&written).insert(index(&item));
-            ready(Ok(()))
+            Ok(())
         };
-        _ = timeout(millis(500 + rng.below(19_000)), pipeline.try_for_each(write)).await;
+        let program = timeout(millis(500 + rng.below(19_000)), pipeline.try_for_each(|item| ack_on_drop(write(item))));
+        _ = if rng.one_in(2) { in_drop_scope(program).await } else { program.await };
         closer.close().await;
         let prefix = (0..1_000).take_while(|index| lock(&written).contains(index)).count();
         let checkpoint = harness.checkpoint("a").await;
@@ -139,40 +167,52 @@ async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_only_what_it_
     }
 }
 
-/// Closes two merged subscriptions, and drops their pipeline in the poll in which they end, or so many seconds later.
-async fn drop_merged_pipeline(after: u64) {
-    let logs = CapturedLogs::new();
-    let harnesses = [Harness::new(&["a"]), Harness::new(&["a"])];
-    let mut merged = stream::empty().boxed();
-    let mut contexts = Vec::new();
-    for harness in &harnesses {
-        harness.kinesis.put("a", 10);
-        let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-        contexts.push(Arc::clone(subscription.context()));
-        merged = stream::select(merged, items(subscription)).boxed();
-    }
-    let mut pipeline = HOLDERS[0](merged).count();
-    timeout(seconds(1), &mut pipeline).await.unwrap_err();
-    for context in &contexts {
-        context.close_because(&CloseCause::Request);
-    }
-    assert!(futures::poll!(&mut pipeline).is_pending());
-    if after > 0 {
-        sleep(seconds(after)).await;
-    }
-    drop(pipeline);
-    sleep(seconds(3)).await;
-    for harness in &harnesses {
-        assert_eq!(harness.checkpoint("a").await, "at a0", "after {after} s");
-    }
-    assert_eq!(logs.with("the last dropped records are not acknowledged").len(), 2);
+const AROUND_THE_LOOP: &str = "`ack_on_drop` encloses the loop";
+
+// A2, L9, L10
+#[tokio::test(start_paused = true)]
+async fn a_scope_around_a_service_warns_stalls_with_its_remedy_and_acknowledges_nothing_at_the_stop() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+    harness.kinesis.put("a", 200);
+    let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
+    let closer = subscription.closer();
+    let service = subscription.close_on(sleep(seconds(120))).try_for_each(async |_record| Ok(()));
+    let watch = async {
+        sleep(seconds(1)).await;
+        assert_eq!(logs.with(AROUND_THE_LOOP).len(), 1);
+    };
+    tokio::join!(ack_on_drop(service), watch).0.unwrap();
+    closer.close().await;
+    let stalls = logs.with("the shard is stalled");
+    assert!(stalls.len() == 1 && stalls[0].contains(AROUND_THE_LOOP), "{stalls:?}");
+    assert_eq!(logs.with("stopped or dropped inside `ack_on_drop`").len(), 1);
+    assert_eq!(harness.checkpoint("a").await, "at a0");
 }
 
-// A2
+// A2, B6
 #[tokio::test(start_paused = true)]
-async fn a_dropped_pipeline_acknowledges_nothing_of_any_of_its_subscriptions() {
-    for after in [0, 3] {
-        drop_merged_pipeline(after).await;
-        unconstrained(drop_merged_pipeline(after)).await;
-    }
+async fn a_scope_around_a_job_acknowledges_its_drops_and_keeps_what_it_settled_itself() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 10);
+    let letters = Arc::new(Mutex::new(Vec::new()));
+    let noted = Arc::clone(&letters);
+    let stream: KinesisStream = horizon().stop_at_tip().max_attempts(u32::MAX).dead_letter_with(move |letter| {
+        lock(&noted).push(letter.reason().to_owned());
+        ready(Ok::<_, Infallible>(()))
+    });
+    let subscription = harness.instance("me").subscribe(stream).await;
+    let (closer, seen) = (subscription.closer(), Mutex::new(Vec::new()));
+    let job = subscription.try_for_each(async |record: Delivery| {
+        lock(&seen).push(name(&record).to_owned());
+        match (name(&record), record.attempt()) {
+            ("a3", 1) => record.nack(),
+            ("a5", _) => record.reject("malformed"),
+            _ => {}
+        }
+        Ok(())
+    });
+    to_end(ack_on_drop(job)).await.unwrap();
+    assert!(closer.close().await.is_complete());
+    assert_eq!((lock(&seen).len(), lock(&letters).clone()), (11, vec!["malformed".to_owned()]));
+    assert_eq!(harness.checkpoint("a").await, "after a9");
 }

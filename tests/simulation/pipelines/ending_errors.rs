@@ -233,7 +233,7 @@ async fn an_error_behind_a_channel_ends_a_chunk_pipeline_on_a_busy_stream_and_lo
             let (harness, rows) = (Harness::new(&["a"]), Mutex::default());
             let case = format!("by hand: {settles_by_hand}, a channel of {capacity}");
             harness.kinesis.put("a", 200);
-            let records = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+            let records = harness.instance("me").subscribe(horizon()).await;
             let closer = records.closer();
             let good =
                 take_out(through_channel(items(records), capacity), is_rejected, |item| item.reject("malformed"));

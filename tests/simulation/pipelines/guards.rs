@@ -12,7 +12,7 @@ use super::steps::{
 use crate::{
     AckSet, Acker, Batch, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, range, reliable, seconds},
+        model::harness::{CapturedLogs, Harness, horizon, in_drop_scope, millis, range, reliable, seconds},
         positions::exactly_once::sink::Sink,
     },
 };
@@ -197,11 +197,13 @@ async fn time_in_which_nobody_polls_a_resequencer_spends_no_patience() {
 #[tokio::test(start_paused = true)]
 async fn a_handler_of_in_order_may_keep_a_batch_to_write_it_with_the_next() {
     let ((harness, sink), mut kept) = (stream_of(500), Vec::new());
-    let batches = split(backfill(&harness, &sink, horizon().ack_on_drop()).await, 2).batches(100).unwrap();
+    let batches = split(backfill(&harness, &sink, horizon()).await, 2).batches(100).unwrap();
     let write_two = |batch: Arc<Batch<String>>| {
         kept.push(batch);
         if kept.len() == 2 {
-            kept.drain(..).for_each(|batch| assert_eq!(write(&sink, &batch).into_inner(), Ok(().into())));
+            let write_all =
+                async { kept.drain(..).for_each(|batch| assert_eq!(write(&sink, &batch).into_inner(), Ok(().into()))) };
+            futures::FutureExt::now_or_never(in_drop_scope(write_all)).unwrap();
         }
         ready(Ok::<_, Infallible>(()))
     };

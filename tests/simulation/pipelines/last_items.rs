@@ -117,7 +117,7 @@ async fn an_outage_after_take_ends_handle_within_the_drain_and_gives_up_no_part(
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_call_that_owns_its_delivery_neither_acknowledges_it_nor_spends_an_attempt() {
     let with_letters = horizon().max_attempts(1).sink_check(works).dead_letter_with(async |_| Ok::<_, Infallible>(()));
-    for stream in [horizon().ack_on_drop(), with_letters] {
+    for stream in [horizon(), with_letters] {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", "klm");
         let records = items(harness.instance("me").subscribe(stream).await).take(3);

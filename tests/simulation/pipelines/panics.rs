@@ -261,15 +261,13 @@ fn all_but(is_bad: IsBad) -> Vec<String> {
 async fn a_record_that_makes_a_function_panic_costs_one_dead_letter() {
     let (logs, is_bad) = (CapturedLogs::new(), |index| index == 50);
     for function in FUNCTIONS {
-        for stream in [limited(), limited().ack_on_drop()] {
-            let (backfill, named) = (Backfill::new(), logs.with("sequence_number=a50").len());
-            let ended = backfill.run(function, stream, is_bad).await;
-            assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
-            assert_eq!(backfill.letters(), ["a50 5 panicked: no such place"], "{function:?}");
-            assert_eq!(tally(&backfill.rows().await, &all_but(is_bad)), EACH_ONCE, "{function:?}");
-            let lines = logs.with("sequence_number=a50").split_off(named);
-            assert!(lines.iter().any(|line| line.contains("ERROR") && line.contains("no such place")), "{function:?}");
-        }
+        let (backfill, named) = (Backfill::new(), logs.with("sequence_number=a50").len());
+        let ended = backfill.run(function, limited(), is_bad).await;
+        assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
+        assert_eq!(backfill.letters(), ["a50 5 panicked: no such place"], "{function:?}");
+        assert_eq!(tally(&backfill.rows().await, &all_but(is_bad)), EACH_ONCE, "{function:?}");
+        let lines = logs.with("sequence_number=a50").split_off(named);
+        assert!(lines.iter().any(|line| line.contains("ERROR") && line.contains("no such place")), "{function:?}");
     }
 }
 
@@ -328,7 +326,7 @@ async fn the_panic_goes_on_once_every_record_panics() {
 async fn without_dead_letters_the_panic_goes_on_and_the_log_names_the_record_and_the_setting() {
     let logs = CapturedLogs::new();
     for function in FUNCTIONS {
-        for stream in [horizon(), horizon().max_attempts(5), horizon().ack_on_drop()] {
+        for stream in [horizon(), horizon().max_attempts(5)] {
             let (backfill, said) = (Backfill::new(), logs.with("`dead_letter`, so that a panic").len());
             let ended = backfill.run(function, stream, |index| index == 0).await;
             assert!(ended.is_none() && backfill.letters().is_empty(), "{function:?}: {ended:?}");

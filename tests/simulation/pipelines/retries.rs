@@ -34,10 +34,10 @@ async fn process_repeats_only_the_parts_that_failed() {
 
 // A9, B1
 #[tokio::test(start_paused = true)]
-async fn a_part_that_waits_for_its_retry_is_given_back_at_a_close_whatever_a_drop_means() {
+async fn a_part_that_waits_for_its_retry_is_given_back_at_a_close() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 4);
-    let stream = horizon().ack_on_drop().retry_backoff(seconds(60)..=seconds(60));
+    let stream = horizon().retry_backoff(seconds(60)..=seconds(60));
     let subscription = harness.instance("me").subscribe(stream).await;
     let closer = subscription.closer();
     let process = split(items(subscription), 3).batches(500).unwrap().process(8, |batch| {

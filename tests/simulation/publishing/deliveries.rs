@@ -13,7 +13,7 @@ use crate::{
     publishing::record::Outgoing,
     simulation::{
         adapters::shapes::modes,
-        model::harness::{Harness, horizon, millis, names, next, seconds, take, within, works},
+        model::harness::{Harness, horizon, in_drop_scope, millis, names, next, seconds, take, within, works},
     },
 };
 
@@ -79,14 +79,15 @@ fn the_end_of_the_runtime_acknowledges_no_delivery_in_a_sink() {
     runtime.block_on(async {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
-        let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+        let mut subscription = harness.instance("me").subscribe(horizon()).await;
         let mut sink = {
             let _there = other.enter();
             sink(&PutService::new(|_, _| Outcome::Hangs), to())
         };
         sink.feed(onwards(next(&mut subscription).await)).await.unwrap();
         drop(sink);
-        tokio::task::spawn_blocking(move || drop(other)).await.unwrap();
+        let end_runtime = move || futures::executor::block_on(in_drop_scope(async { drop(other) }));
+        tokio::task::spawn_blocking(end_runtime).await.unwrap();
         assert_eq!(next(&mut subscription).await.attempt(), 1);
     });
 }

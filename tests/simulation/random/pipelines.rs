@@ -48,6 +48,7 @@ mod plain_sinks;
 mod plan;
 mod position_sinks;
 mod relay;
+mod scopes;
 mod source;
 mod starts;
 mod steps;

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use crate::{
     delivery::{Acker, Delivery},
-    simulation::model::harness::{CapturedLogs, Harness, horizon, item, millis, name, next, seconds, take, within},
+    simulation::model::harness::{CapturedLogs, Harness, horizon, millis, name, next, seconds, take},
 };
 
 // A2
@@ -54,67 +54,6 @@ async fn nack_logs_no_warning() {
     next(&mut subscription).await.nack();
     next(&mut subscription).await.ack();
     assert_eq!(logged.with("dropped"), Vec::<String>::new());
-}
-
-// A2
-#[tokio::test(start_paused = true)]
-async fn ack_on_drop_acknowledges_a_dropped_delivery() {
-    let logged = CapturedLogs::new();
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-    drop(take(&mut subscription, 3).await);
-    assert!(within(&mut subscription, seconds(5)).await.is_empty());
-    assert_eq!(harness.checkpoint("a").await, "after a2");
-    assert_eq!(logged.with("dropped"), Vec::<String>::new());
-}
-
-// A2
-#[tokio::test(start_paused = true)]
-async fn ack_on_drop_acknowledges_nothing_during_a_panic() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-    let record = next(&mut subscription).await;
-    let worker = AssertUnwindSafe(move || {
-        assert_eq!(name(&record), "something else", "on purpose");
-    });
-    assert!(catch_unwind(worker).is_err());
-    sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "at a0");
-    assert_eq!(next(&mut subscription).await.attempt(), 2);
-}
-
-// A2
-#[tokio::test(start_paused = true)]
-async fn ack_on_drop_acknowledges_nothing_after_the_subscription_is_gone() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 2);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-    let mut records = take(&mut subscription, 2).await;
-    drop(records.remove(0));
-    within(&mut subscription, seconds(2)).await;
-    drop(subscription);
-    drop(records);
-    sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a0");
-}
-
-// A2, L9
-#[tokio::test(start_paused = true)]
-async fn ack_on_drop_acknowledges_while_a_closing_subscription_drains() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
-    let record = next(&mut subscription).await;
-    let closer = subscription.closer();
-    let handle = async {
-        sleep(seconds(5)).await;
-        drop(record);
-    };
-    let (report, end, ()) = tokio::join!(closer.close(), item(&mut subscription), handle);
-    assert!(report.is_clean() && end.is_none());
-    assert_eq!(harness.checkpoint("a").await, "after a0");
 }
 
 // A2

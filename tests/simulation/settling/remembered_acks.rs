@@ -2,7 +2,7 @@
 
 use std::{cell::Cell, sync::Arc};
 
-use futures::{FutureExt, TryStreamExt};
+use futures::TryStreamExt;
 use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
@@ -535,28 +535,4 @@ async fn only_the_acks_before_a_rewind_are_remembered() {
     first.ack();
     old.close().await;
     assert_eq!(rest(&harness, remembering()).await, ["a0", "a2", "a3", "a4"]);
-}
-
-// A17, A2
-#[tokio::test(start_paused = true)]
-async fn acks_by_drop_are_not_remembered_if_the_program_breaks_off() {
-    for (exit, again) in [("drop", 0..5), ("signal", 0..5), ("close", 0..5), ("poll", 0..1), ("rewind", 0..5)] {
-        let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 5);
-        let mut old = harness.instance("old").subscribe(remembering().ack_on_drop()).await;
-        take(&mut old, 5).await.remove(0).nack();
-        sleep(seconds(2)).await;
-        match exit {
-            "close" => _ = old.closer().close().await,
-            "signal" => _ = old.closer().close().now_or_never(),
-            "poll" => take(&mut old, 1).await.remove(0).nack(),
-            "rewind" => {
-                AckSet::from_iter(take(&mut old, 1).await).nack();
-                sleep(millis(10)).await;
-            }
-            _ => {}
-        }
-        drop(old);
-        assert_eq!(rest(&harness, remembering()).await, range("a", again), "{exit}");
-    }
 }

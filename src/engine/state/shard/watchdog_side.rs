@@ -259,13 +259,18 @@ impl Shard {
             inner.watch.are_calls_hanging(now) && context.watchdog.is_delivery_blocked.load(Ordering::Relaxed);
         // Only one chunk call runs at a time, so a hanging chunk call always blocks the later records.
         let calls_hang = shard_calls_hang || context.watchdog.is_chunk_call_hanging.load(Ordering::Relaxed);
+        let user_code_holder = match calls_hang {
+            true => HeldBy::HungCall,
+            false if context.pipeline.is_inside_drop_scope.load(Ordering::Relaxed) => HeldBy::DropScope,
+            false => HeldBy::UserCode,
+        };
         let is_yielded_in_error = !context.settings.retries.has_dead_letters();
         let stall_context = StallContext {
             is_exactly_once: context.settings.position_sink != PositionSink::None,
             is_delivery_stopped: inner.watch.since_last_delivery(now) >= SILENCE_LIMIT
                 && (is_at_end || self.reached_bound(inner).is_some()),
             outage: context.breaker.lock().outage(),
-            user_code_holder: if calls_hang { HeldBy::HungCall } else { HeldBy::UserCode },
+            user_code_holder,
             exhausted_holder: if is_yielded_in_error { HeldBy::YieldedError } else { HeldBy::DeadLetter },
             batch_wait: intended.batches,
             fold_wait: intended.folds,

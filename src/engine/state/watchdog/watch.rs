@@ -184,6 +184,7 @@ impl ShardWatchdogState {
                 _ if awaited.is_some_and(|awaited| awaited.is_for_set) => HeldBy::AckSet,
                 None if record.sink.is_some_and(|sink| sink != SinkId::default()) => HeldBy::Fold,
                 None => HeldBy::AckSet,
+                Some(_) if stall_context.user_code_holder == HeldBy::DropScope => HeldBy::DropScope,
                 Some(stage) if stage < last_stage => HeldBy::StepBeforeSink,
                 // Only an exactly-once sink is known to be last. A plain resequencer may be followed by more steps that
                 // no record has reached yet.

@@ -13,7 +13,9 @@ use crate::{
     adapters::{batches::batch::Batch, delivery_stream_ext::DeliveryStreamExt},
     delivery::{Delivery, TryMapError},
     error::{ErrorClass, KinesisError, service::FailureKind},
-    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, names, range, seconds, works},
+    simulation::model::harness::{
+        CapturedLogs, Harness, horizon, in_drop_scope, latest, millis, names, range, seconds, works,
+    },
     types::commit::Commit,
 };
 
@@ -86,15 +88,15 @@ async fn an_error_is_yielded_at_once_and_the_last_one_after_the_batch() {
 
 // A2
 #[tokio::test(start_paused = true)]
-async fn dropping_the_stream_gives_an_unfinished_batch_back_even_with_ack_on_drop() {
+async fn dropping_the_stream_gives_an_unfinished_batch_back_even_inside_ack_on_drop() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
     let me = harness.instance("me");
-    let mut subscription = me.subscribe(horizon().ack_on_drop()).await;
+    let mut subscription = me.subscribe(horizon()).await;
     let mut batches = (&mut subscription).map_ok(text).batches(2).unwrap().max_wait(LONG);
-    drop(batches.next().await.unwrap().unwrap());
+    let written = batches.next().await.unwrap().unwrap();
     assert!(timeout(seconds(1), batches.next()).await.is_err());
-    drop(batches);
+    in_drop_scope(async { drop((written, batches)) }).await;
     let again = subscription.next().await.unwrap().unwrap();
     assert_eq!((names(std::slice::from_ref(&again)), again.attempt()), (vec!["a2"], 1));
     sleep(seconds(1)).await;

@@ -12,7 +12,9 @@ use crate::{
     adapters::batches::batch::Batch,
     delivery::Delivery,
     error::KinesisError,
-    simulation::model::harness::{CapturedLogs, Harness, horizon, latest, millis, range, reliable, seconds},
+    simulation::model::harness::{
+        CapturedLogs, Harness, horizon, in_drop_scope, latest, millis, range, reliable, seconds,
+    },
     types::commit::Commit,
 };
 
@@ -136,15 +138,15 @@ async fn ack_on_drop_acknowledges_a_dropped_batch_but_no_unyielded_record() {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 5);
         let me = harness.instance("me");
-        let mut batches = batches(&me, horizon().ack_on_drop(), 3).await.max_wait(LONG);
-        drop(next(&mut batches).await);
+        let mut batches = batches(&me, horizon(), 3).await.max_wait(LONG);
+        in_drop_scope(async { drop(next(&mut batches).await) }).await;
         assert!(timeout(seconds(5), batches.next()).await.is_err());
         if closes {
             let closer = batches.get_ref().closer();
             tokio::spawn(async move { closer.close().await });
             sleep(millis(1)).await;
         }
-        drop(batches);
+        in_drop_scope(async { drop(batches) }).await;
         sleep(seconds(2)).await;
         assert_eq!((harness.checkpoint("a").await, harness.owner("a").await), ("after a2".to_owned(), String::new()));
     }

@@ -23,7 +23,7 @@ use crate::{
     delivery::Delivery,
     error::service::FailureKind,
     simulation::model::harness::{
-        Harness, beside_another, horizon, millis, name, names, reliable, seconds, take, within,
+        Harness, beside_another, horizon, in_drop_scope, millis, name, names, reliable, seconds, take, within,
     },
     types::commit::Commit,
     util::mutex::lock,
@@ -160,23 +160,22 @@ async fn closing_runs_only_the_records_before_one_that_has_begun() {
 
 // A2
 #[tokio::test(start_paused = true)]
-async fn dropping_the_stream_gives_back_waiting_records_even_with_ack_on_drop() {
+async fn dropping_the_stream_gives_back_its_records_even_inside_ack_on_drop() {
     let (harness, history) = (Harness::new(&["a"]), History::default());
     harness.kinesis.put_keys("a", "xxx");
-    let subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+    let subscription = harness.instance("me").subscribe(horizon()).await;
     let mut work = subscription.buffer_by_key(10, |delivery| second(delivery, &harness, &history));
     assert_eq!(results(&mut work, millis(1_500)).await, ["a0#1"]);
     drop(work);
     sleep(seconds(1)).await;
     assert_eq!((harness.checkpoint("a").await.as_str(), harness.owner("a").await.as_str()), ("after a0", ""));
 
-    let mut subscription = harness.instance("me").subscribe(horizon().ack_on_drop()).await;
+    let mut subscription = harness.instance("me").subscribe(horizon()).await;
     let mut work = (&mut subscription).buffer_by_key(1, |delivery| second(delivery, &harness, &history));
     assert_eq!(results(&mut work, millis(500)).await, [""; 0]);
-    drop(work);
-    // The dropped future of the running record acknowledged it, as a cancelled future does under `ack_on_drop`.
+    in_drop_scope(async { drop(work) }).await;
     let rest = within(&mut subscription, seconds(5)).await;
-    assert_eq!(names(&rest), ["a2"]);
+    assert_eq!(names(&rest), ["a2", "a1"]);
 }
 
 // A7

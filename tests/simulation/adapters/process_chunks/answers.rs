@@ -188,7 +188,7 @@ async fn a_blocking_write_that_outlasts_its_timeout_acknowledges_nothing_and_use
     harness.kinesis.put("a", 10);
     let table = Table::new(|_| Answer::Write);
     let is_first = Cell::new(true);
-    let stream = horizon().ack_on_drop().max_attempts(1).dead_letter("dead").sink_check(works).stop_at_tip();
+    let stream = horizon().max_attempts(1).dead_letter("dead").sink_check(works).stop_at_tip();
     let chunks = items(subscribe(&harness, stream).await).try_chunks_timeout(100, millis(50));
     let written = chunks.process_chunks(async |rows: Arc<Batch<String>>| {
         if !is_first.replace(false) {

@@ -9,7 +9,9 @@ use super::{Answer, Table, all_except, backlog, dead_letters, looked_up, subscri
 use crate::{
     ErrorClass, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
-        model::harness::{CapturedLogs, Harness, horizon, millis, name, next, range, reliable, seconds, works},
+        model::harness::{
+            CapturedLogs, Harness, horizon, in_drop_scope, millis, name, next, range, reliable, seconds, works,
+        },
         pipelines::steps::{Items, index, items, look_up, run_for, take_out, to_end},
     },
 };
@@ -187,14 +189,14 @@ async fn the_rows_before_an_error_of_the_source_are_written() {
 
 // A2, B17
 #[tokio::test(start_paused = true)]
-async fn dropping_the_future_acknowledges_nothing_under_ack_on_drop() {
+async fn dropping_the_future_acknowledges_nothing_inside_ack_on_drop() {
     let failures: [fn() -> Answer; 2] = [|| Answer::Hang, || Answer::of(HandlerError::overloaded("busy"))];
     for failure in failures {
         let harness = backlog(100);
         let table = Table::new(|_| failure());
-        let subscription = subscribe(&harness, horizon().ack_on_drop()).await;
+        let subscription = subscribe(&harness, horizon()).await;
         let stats = subscription.stats_handle();
-        timeout(seconds(10), table.write(looked_up(subscription), None)).await.unwrap_err();
+        in_drop_scope(timeout(seconds(10), table.write(looked_up(subscription), None))).await.unwrap_err();
         assert!(!table.calls.borrow().is_empty());
         assert_eq!(stats.snapshot().shards.iter().map(|shard| shard.acked).sum::<u64>(), 0);
     }

@@ -110,7 +110,7 @@ async fn a_file_that_is_given_back_is_read_again_in_order_also_at_the_end() {
         harness.kinesis.put("a", 25);
         harness.kinesis.split("a", ["b", "c"]);
         harness.kinesis.put("b", 5);
-        let subscription = harness.instance("me").subscribe(stream.ack_on_drop().stop_at_tip()).await;
+        let subscription = harness.instance("me").subscribe(stream.stop_at_tip()).await;
         let (closer, mut files, mut archived, mut count) =
             (subscription.closer(), files(subscription, 10), Vec::new(), 0..);
         while let Some(file) = files.try_next().await.unwrap() {

@@ -265,14 +265,15 @@ impl Process {
     }
 
     async fn handle(self, item: Item) -> Result<(), KinesisError> {
-        self.finish(vec![self.clone().look_up(item).await?])
+        self.run_call(async { self.finish(vec![self.clone().look_up(item).await?]) }).await
+    }
+
+    async fn run_call(&self, call: impl Future<Output = Result<(), KinesisError>>) -> Result<(), KinesisError> {
+        if self.world.program.acks_on_drop { crate::ack_on_drop(call).await } else { call.await }
     }
 
     fn stream(&self) -> KinesisStream {
         let (program, process, mut stream) = (self.world.program, self.clone(), reliable());
-        if program.acks_on_drop {
-            stream = stream.ack_on_drop();
-        }
         if program.remembers_acks && !program.shape.is_exactly_once() {
             stream = stream.remember_acks();
         }
@@ -337,7 +338,7 @@ impl Process {
             }
             Shape::Reporting => {
                 let report = async |error| {
-                    sleep(millis(if self.world.program.acks_on_drop { 50 } else { 500 })).await;
+                    sleep(millis(500)).await;
                     Err(error)
                 };
                 self.subscribe(stream).await.try_for_each_concurrent(16, |record| handle(record).or_else(report)).await
@@ -346,11 +347,11 @@ impl Process {
             Shape::ByKey => self.subscribe(stream).await.buffer_by_key(16, handle).try_collect().await,
             Shape::Chunks => {
                 let chunks = self.found(stream).await.try_chunks_timeout(100, seconds(5));
-                chunks.try_for_each_chunk(|chunk| ready(self.finish(chunk))).await
+                chunks.try_for_each_chunk(|chunk| self.run_call(async { self.finish(chunk) })).await
             }
             Shape::Batches => {
                 let batches = self.found(stream).await.batches(100)?;
-                batches.try_for_each(|batch| ready(self.finish(batch.into_iter().collect()))).await
+                batches.try_for_each(|batch| self.run_call(async { self.finish(batch.into_iter().collect()) })).await
             }
             Shape::Handle => {
                 let write = async |item: &Item| self.write_or_abort([item.payload()]);
@@ -412,8 +413,6 @@ impl Process {
 
 impl World {
     pub(super) fn new(shards: &[&str], program: Program) -> Arc<Self> {
-        // The drop of a worker that fails in another task looks like success (A2).
-        let program = Program { acks_on_drop: program.acks_on_drop && program.shape != Shape::Channel, ..program };
         let harness = Harness::new(shards);
         Arc::new(Self { harness, program, state: Mutex::default(), table: Sink::default(), bucket: Bucket::default() })
     }

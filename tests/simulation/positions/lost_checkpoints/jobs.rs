@@ -124,8 +124,14 @@ async fn a_job_that_is_stopped_early_has_logged_and_counted_its_loss() {
 #[tokio::test(start_paused = true)]
 async fn a_loss_does_not_cost_a_job_the_records_that_it_still_holds() {
     let shard = late(OnTrimmed::Land).await;
-    let mut subscription = shard.subscribe(horizon().stop_at_tip().ack_on_drop()).await;
-    let chunks: Vec<_> = subscription.by_ref().try_chunks(500).map_ok(|chunk| chunk.len()).try_collect().await.unwrap();
+    let mut subscription = shard.subscribe(horizon().stop_at_tip()).await;
+    let chunks: Vec<_> = subscription
+        .by_ref()
+        .try_chunks(500)
+        .map_ok(|chunk| chunk.into_iter().map(crate::Delivery::ack).count())
+        .try_collect()
+        .await
+        .unwrap();
     assert_eq!((chunks, subscription.stats().errors.loss), (vec![500, 500, 440], 1));
 }
 

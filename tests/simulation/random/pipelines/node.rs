@@ -250,7 +250,7 @@ impl Program {
         lock(&self.handles).clear();
     }
 
-    /// Drops some pipelines under `ack_on_drop()` at a random time, while there are faults.
+    /// Drops some pipelines that acknowledge by dropping at a random time, while there are faults.
     async fn unless_cancelled<T>(&self, pipeline: impl Future<Output = T>) -> Option<T> {
         let world = &self.world;
         let cancellation = async {

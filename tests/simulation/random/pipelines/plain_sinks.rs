@@ -15,8 +15,9 @@ use tokio::{
 use super::{
     item::{Flow, Item, MOST_STEPS, Payload, generation, items, note_acks},
     oracle::Place,
-    plan::{Batching, Folding, Setting, Site, Weather},
+    plan::{Batching, Folding, Site, Weather},
     position_sinks::folds,
+    scopes,
     steps::{admit_to_set, batches, take_slot, weight},
     world::{Failure, TOO_MANY, World},
 };
@@ -79,16 +80,18 @@ async fn write_rows(world: &Arc<World>, rows: &[&Delivery<Payload>]) -> Result<(
 pub(super) async fn acks(world: &Arc<World>, flow: Flow, n: usize) -> Result<(), KinesisError> {
     let write = |delivery: Delivery<Payload>| {
         async move {
+            if scopes::is_drawn(world) {
+                return scopes::write_or_end(world, 200, vec![delivery]).await;
+            }
             world.may_return_early(200, &items([&delivery]))?;
             let written = write_rows(world, &[&delivery]).await;
             match (written, world.below(8)) {
-                (Ok(()), 2..7) if world.plan.has(Setting::AckOnDrop) => drop(delivery),
                 // The record is settled while its commit waits, so its payload must not count as held.
                 (Ok(()), 0) => drop(delivery.map(drop).commit().await),
                 (Ok(()), 1) => delivery.into_parts().1.ack(),
                 (Ok(()), _) => delivery.ack(),
                 (Err(failure), _) if world.declares(failure) => delivery.unavailable(failure),
-                (Err(_), 0) if !world.plan.has(Setting::AckOnDrop) => {
+                (Err(_), 0) => {
                     world.oracle().dropped(Site::Sink, &delivery);
                     drop(delivery);
                 }
@@ -139,6 +142,10 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
     let mut batches = batches(world, flow, batching);
     while let Some(batch) = batches.try_next().await? {
         check_batch(world, &batch, batching);
+        if scopes::is_drawn(world) {
+            scopes::write_or_end(world, 30, batch.into_iter().collect()).await?;
+            continue;
+        }
         world.may_return_early(30, &items(&batch))?;
         // The sink may take only the first rows.
         let taken = if world.fails(6) { batch.len() / 2 } else { batch.len() };
@@ -155,7 +162,6 @@ pub(super) async fn commits(world: &Arc<World>, flow: Flow, batching: Batching) 
             (Ok(()), 2) if taken == batch.len() => drop(commit_all(batch).await),
             (Ok(()), 3) if taken == batch.len() => drop(batch.commit().await),
             (Ok(()), 4) if taken == batch.len() => batch.ack(),
-            (Ok(()), 5) if taken == batch.len() && world.plan.has(Setting::AckOnDrop) => drop(batch),
             (Ok(()), _) => drop(batch.commit_except(|at, _| at >= taken).await),
             (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
             (Err(_), 0) => batch.nack_after(millis(700)),
@@ -175,12 +181,14 @@ pub(super) async fn each_chunk(world: &Arc<World>, flow: Flow, size: usize, wait
         let _slot = take_slot(world, &slots);
         let batch = Batch::from_iter(chunk);
         check_batch(world, &batch, Batching { size, max_weight: None, group_by: None });
+        if scopes::is_drawn(world) {
+            return scopes::write_or_end(world, 30, batch.into_iter().collect()).await;
+        }
         world.may_return_early(30, &items(&batch))?;
         let rows: Vec<_> = batch.iter().collect();
         let written = write_rows(world, &rows).await;
         match (written, world.below(3)) {
             (Ok(()), 0) => drop(commit_all(batch).await),
-            (Ok(()), 1) if world.plan.has(Setting::AckOnDrop) => drop(batch),
             (Ok(()), _) => batch.ack(),
             (Err(failure), _) if world.declares(failure) => batch.unavailable(failure),
             (Err(failure), _) => {
@@ -327,6 +335,9 @@ pub(super) async fn named_folds(world: &Arc<World>, flow: Flow, folding: Folding
 pub(super) async fn settle(world: &World, acks: AckSet, written: Result<(), Failure>) {
     if let Err(failure) = written {
         world.oracle().note(&format!("a set is given back: {failure}"));
+    }
+    if scopes::is_drawn(world) {
+        return scopes::settle_set(acks, written).await;
     }
     match (written, world.below(4)) {
         (Ok(()), 0) => drop(acks.commit().await),

@@ -284,6 +284,7 @@ pub(super) enum Setting {
     /// Some starts refuse aggregates, until the faults are over.
     RefuseAggregates,
     YieldHandledErrors,
+    /// The program's own calls acknowledge by dropping, and some of them end it with `?`.
     AckOnDrop,
     StopAfterRejections,
 }
@@ -463,18 +464,14 @@ impl Plan {
             Sink::Relay(_) => !matches!(self.obstruction, Some(Obstruction::Sink { .. })),
             _ => true,
         };
-        // The subscription is still polled after a drop that is swallowed, or that happens in another task (A2).
-        let hides_drops = matches!(self.obstruction, Some(Obstruction::Fails { verdict: Verdict::Drop, .. }))
-            || self.any(|step| matches!(step, Step::Fail(Verdict::Drop, _) | Step::Channel(_)));
         // A start that lies after the stop is refused.
         let has_range = !(self.has(Setting::Bounded) && self.starts.initial == Initial::Ago);
-        fits_sink && has_range && !self.loses_key_order() && !(self.has(Setting::AckOnDrop) && hides_drops)
+        fits_sink && has_range && !self.loses_key_order()
     }
 
-    /// Whether the error of a `?` in the step with this index reaches the sink without waiting in a buffer.
-    pub(super) fn passes_errors_after(&self, at: usize) -> bool {
-        let waits = |step: &Step| matches!(step, Step::Buffered { .. } | Step::Chunks(_) | Step::ChunksTimeout(_));
-        !self.steps[at + 1..].iter().any(waits)
+    /// Whether filters drop their records inside `ack_on_drop`. Only `filter_acking` survives a panic.
+    pub(super) fn filters_in_scopes(&self) -> bool {
+        self.has(Setting::AckOnDrop) && self.panics.is_none() && self.obstruction.is_none()
     }
 
     pub(super) fn processes_chunks(&self) -> bool {

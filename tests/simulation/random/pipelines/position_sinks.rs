@@ -13,7 +13,7 @@ use super::{
     world::{Failure, TOO_MANY, World},
 };
 use crate::{
-    Batch, BatchFailures, Delivery, DeliveryStreamExt, KinesisError, adapters::Folded,
+    Batch, BatchFailures, Delivery, DeliveryStreamExt, KinesisError, ack_on_drop, adapters::Folded,
     simulation::model::harness::millis,
 };
 
@@ -94,6 +94,9 @@ pub(super) async fn by_shard(world: &Arc<World>, flow: Flow) -> Result<(), Kines
         }
         .boxed()
     };
+    if world.plan.has(Setting::AckOnDrop) {
+        return flow.buffer_by_shard(3, |delivery| ack_on_drop(write(delivery)).boxed()).try_collect().await;
+    }
     flow.buffer_by_shard(3, write).try_collect().await
 }
 

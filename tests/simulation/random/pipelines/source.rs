@@ -87,9 +87,8 @@ pub(super) fn settings(
             Setting::FanOut => stream.fan_out(FanOut::registered("pipelines")),
             Setting::Bounded => stream.stop_at(KinesisPosition::timestamp(EPOCH + i64::try_from(STOP).unwrap())),
             Setting::RefuseAggregates if world.fails(2) => stream.refuse_aggregates(),
-            Setting::Aggregates | Setting::RefuseAggregates => stream,
+            Setting::Aggregates | Setting::RefuseAggregates | Setting::AckOnDrop => stream,
             Setting::YieldHandledErrors => stream.yield_handled_errors(),
-            Setting::AckOnDrop => stream.ack_on_drop(),
             Setting::StopAfterRejections => stream.stop_after_rejections(20),
         };
     }

@@ -21,7 +21,8 @@ use super::{
     item::{Flow, Item, Payload, generation, items, note_acks},
     lockstep::in_lockstep,
     oracle::Place,
-    plan::{Batching, GroupBy, Queue, Site, Step, Verdict},
+    plan::{Batching, GroupBy, Queue, Setting, Site, Step, Verdict},
+    scopes,
     world::{Failure, World},
 };
 use crate::{
@@ -44,6 +45,7 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             let parts = flow.split_each(split);
             if is_parallel { parts.parallel().threads(1 + at).boxed() } else { parts.boxed() }
         }
+        Step::Filter if world.plan.filters_in_scopes() => scopes::filter(world, flow, at),
         Step::Filter => {
             let keeps = move |delivery: &Delivery<Payload>| {
                 world.may_panic_at(site, delivery.payload().item);
@@ -66,9 +68,9 @@ pub(super) fn apply(world: &Arc<World>, flow: Flow, at: usize) -> Flow {
             if is_parallel { decoded.parallel().threads(1 + at).boxed() } else { decoded.boxed() }
         }
         Step::Unordered { n, slow } => {
-            let of_errors = world.plan.passes_errors_after(at).then(|| Arc::clone(&world));
+            let of_errors = Arc::clone(&world);
             let may_fail = move |delivery: Delivery<Payload>| {
-                of_errors.as_ref().map_or(Ok(()), |world| world.may_return_early(200, &items([&delivery])))?;
+                of_errors.may_return_early(200, &items([&delivery]))?;
                 Ok(delivery)
             };
             let looked_up = flow.map(move |result| delay(Arc::clone(&world), slow, result)).buffer_unordered(n);
@@ -268,6 +270,9 @@ fn tee(flow: Flow, aside: impl Fn(Delivery<Payload>) + Send + 'static) -> Flow {
 
 async fn write_part(world: Arc<World>, at: usize, within: u64, part: Delivery<Payload>) {
     world.dawdle(within).await;
+    if world.plan.has(Setting::AckOnDrop) {
+        return scopes::write(&world, Place::Tee(at), vec![part]).await;
+    }
     match world.insert(Place::Tee(at), items([&part])).await {
         Ok(()) => {
             note_acks([&part]);

@@ -132,7 +132,7 @@ impl World {
         !self.faults_are_over.load(Ordering::Relaxed) && self.below(times) == 0
     }
 
-    /// Fails once in `odds` times under `ack_on_drop()`, so that a `?` drops the caller's records and ends the program.
+    /// Fails once in `odds` times under `AckOnDrop`, so that a `?` drops the caller's records and ends the program.
     pub(super) fn may_return_early(&self, odds: u64, items: &[Item]) -> Result<(), KinesisError> {
         if self.plan.has(Setting::AckOnDrop) && self.plan.weather != Weather::Calm && self.fails(odds) {
             self.oracle().note("a function returns early");

@@ -17,7 +17,7 @@ use crate::{
     config::redelivery::DeadLetterFormat,
     engine::dead_letters::dead_letter::DeadLetter,
     error::service::FailureKind,
-    simulation::model::harness::{Harness, horizon, millis, name, next, seconds, take, within},
+    simulation::model::harness::{Harness, horizon, in_drop_scope, millis, name, next, seconds, take, within},
 };
 
 // A7
@@ -95,13 +95,13 @@ async fn a_dead_letter_says_how_the_record_was_given_back() {
 
 // A7, A2
 #[tokio::test(start_paused = true)]
-async fn with_ack_on_drop_a_drop_is_not_a_failed_attempt() {
+async fn inside_ack_on_drop_a_drop_is_not_a_failed_attempt() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 3);
-    let mut subscription = harness.instance("me").subscribe(with_attempts(1).ack_on_drop()).await;
-    give_back_first(&mut subscription, 2).await;
-    drop(next(&mut subscription).await);
+    let mut subscription = harness.instance("me").subscribe(with_attempts(1)).await;
+    in_drop_scope(async { drop(next(&mut subscription).await) }).await;
     next(&mut subscription).await.nack();
+    in_drop_scope(async { drop(next(&mut subscription).await) }).await;
     assert!(within(&mut subscription, seconds(3)).await.is_empty());
     assert_eq!((dead_letters(&harness), harness.checkpoint("a").await.as_str()), (vec!["a1".to_owned()], "after a2"));
 }

@@ -59,7 +59,7 @@ async fn a_close_ends_the_wait_within_a_second_and_the_next_start_has_every_reco
     for program in Program::ALL {
         let harness = backlog(4, 100);
         let service = closed_for_a_while();
-        let subscription = harness.instance("me").subscribe(one_attempt().ack_on_drop()).await;
+        let subscription = harness.instance("me").subscribe(one_attempt()).await;
         let closer = subscription.closer();
         let close = async {
             harness.until(15_000).await;

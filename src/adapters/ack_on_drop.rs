@@ -1,0 +1,110 @@
+//! [`ack_on_drop`], which settles the deliveries that a future has dropped by the result of that future (A2).
+
+use std::{
+    fmt::Display,
+    mem,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use pin_project::{pin_project, pinned_drop};
+
+use super::calls::handler_error::{FailureClass, classify_by_display};
+use crate::delivery::step::{DropScope, Nack, shielded};
+
+/// Runs `work`, and acknowledges the deliveries that it has dropped once it returns `Ok`.
+///
+/// ```
+/// use kinesis_stream::prelude::*;
+/// # async fn insert(row: &[u8]) -> std::io::Result<()> { Ok(()) }
+///
+/// async fn write(record: Result<Delivery, KinesisError>) -> anyhow::Result<()> {
+///     Ok(insert(record?.payload()).await?)
+/// }
+///
+/// async fn archive(records: Subscription) -> anyhow::Result<()> {
+///     records.map(|record| ack_on_drop(write(record))).buffer_unordered(64).try_collect().await
+/// }
+/// ```
+///
+/// This works for a [`Delivery`](crate::Delivery), a part, a [`Batch`](crate::Batch), an [`Acker`](crate::Acker) and an
+/// [`AckSet`](crate::AckSet), and for any value that contains them. They stay unsettled until `work` returns. If scopes
+/// are nested, the innermost decides. A delivery that `work` settles keeps that outcome, and one that it returns is
+/// still yours to settle.
+///
+/// **`Ok` says that every dropped record is done.** So wrap the work for one record or one batch, up to its last write,
+/// and handle errors and timeouts outside of it. If `work` only makes a row for a later step, return the row inside its
+/// delivery, with [`Delivery::map`](crate::Delivery::map).
+///
+/// These records are redelivered instead:
+///
+/// - **A delivery that is dropped anywhere else,** as by a filter, in a spawned task or in `spawn_blocking`. Filter with
+///   [`filter_acking`](crate::DeliveryStreamExt::filter_acking), give a task its own `ack_on_drop`, and return the
+///   delivery from a blocking function.
+/// - **What a step of this library holds or cancels** inside `work`.
+/// - **The records of a subscription that is stopped or dropped inside `work`,** unless it is a job that has reached its
+///   stop.
+///
+/// # Errors
+///
+/// Returns the error of `work`, and nacks the dropped deliveries with it as the reason. A
+/// [`HandlerError`](crate::HandlerError) keeps its meaning: `unavailable` declares an outage, `overloaded` postpones the
+/// records without using an attempt, and `reject` gives up a record that has failed alone.
+///
+/// # Cancel safety
+///
+/// Dropping the future acknowledges nothing, and neither does a panic of `work`: its deliveries are redelivered.
+#[inline]
+pub fn ack_on_drop<T, E: Display>(work: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T, E>> {
+    AckOnDrop { work: Some(work), scope: DropScope::default() }
+}
+
+/// An `async fn` would not do: if it were dropped before its first poll, a scope around it would get its deliveries.
+#[pin_project(PinnedDrop)]
+struct AckOnDrop<F> {
+    /// `None` once it has returned.
+    #[pin]
+    work: Option<F>,
+    scope: DropScope,
+}
+
+impl<T, E: Display, F: Future<Output = Result<T, E>>> Future for AckOnDrop<F> {
+    type Output = Result<T, E>;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T, E>> {
+        let mut this = self.project();
+        let result = ready!(this.scope.enter(|| {
+            let polled =
+                this.work.as_mut().as_pin_mut().expect("`ack_on_drop` was polled after it had returned").poll(cx);
+            // A future may own deliveries until it is dropped itself.
+            if polled.is_ready() {
+                this.work.set(None);
+            }
+            polled
+        }));
+        match &result {
+            Ok(_) => this.scope.ack(),
+            Err(_) if this.scope.is_empty() => {}
+            Err(error) => match classify_by_display(error) {
+                (FailureClass::Nack(nack), reason) => this.scope.nack(nack, &reason),
+                (FailureClass::Overloaded(pause), reason) => this.scope.nack(Nack::Retry(Some(pause)), &reason),
+            },
+        }
+        Poll::Ready(result)
+    }
+}
+
+#[pinned_drop]
+impl<F> PinnedDrop for AckOnDrop<F> {
+    #[inline]
+    fn drop(self: Pin<&mut Self>) {
+        let mut this = self.project();
+        if this.work.is_some() || !this.scope.is_empty() {
+            shielded(|| {
+                let _scope = mem::take(this.scope);
+                this.work.set(None);
+            });
+        }
+    }
+}
