@@ -2,7 +2,6 @@
 
 use std::{
     fmt::Display,
-    mem,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -10,7 +9,7 @@ use std::{
 use pin_project::{pin_project, pinned_drop};
 
 use super::calls::handler_error::{FailureClass, classify_by_display};
-use crate::delivery::step::{DropScope, Nack, shielded};
+use crate::delivery::step::{DropScope, Nack};
 
 /// Runs `work`, and acknowledges the deliveries that it has dropped once it returns `Ok`.
 ///
@@ -32,32 +31,57 @@ use crate::delivery::step::{DropScope, Nack, shielded};
 /// are nested, the innermost decides. A delivery that `work` settles keeps that outcome, and one that it returns is
 /// still yours to settle.
 ///
-/// **`Ok` says that every dropped record is done.** So wrap the work for one record or one batch, up to its last write,
-/// and handle errors and timeouts outside of it. If `work` only makes a row for a later step, return the row inside its
-/// delivery, with [`Delivery::map`](crate::Delivery::map).
+/// **`Ok` says that every dropped record is done,** even one whose error or timeout `work` has swallowed. So wrap the
+/// work for one record or one batch, up to its last write. If `work` only makes a row for a later step, return the row
+/// inside its delivery, with [`Delivery::map`](crate::Delivery::map).
+///
+/// An `Ok` that could contain an `Err` does not compile. Put `timeout` around `ack_on_drop`, and not inside it:
+///
+/// ```compile_fail,E0283
+/// # use kinesis_stream::prelude::*;
+/// # async fn write(record: Delivery) -> std::io::Result<()> { Ok(()) }
+/// # fn call(record: Delivery, limit: std::time::Duration) {
+/// let written = ack_on_drop(tokio::time::timeout(limit, write(record)));
+/// # }
+/// ```
 ///
 /// These records are redelivered instead:
 ///
-/// - **A delivery that is dropped anywhere else,** as by a filter, in a spawned task or in `spawn_blocking`. Filter with
-///   [`filter_acking`](crate::DeliveryStreamExt::filter_acking), give a task its own `ack_on_drop`, and return the
-///   delivery from a blocking function.
+/// - **A delivery that is dropped anywhere else,** as by a filter, in a spawned task or in `spawn_blocking`, or one
+///   that `work` only borrows. Filter with [`filter_acking`](crate::DeliveryStreamExt::filter_acking), give a task its
+///   own `ack_on_drop`, and return the delivery from a blocking function.
 /// - **What a step of this library holds or cancels** inside `work`.
-/// - **The records of a subscription that is stopped or dropped inside `work`,** unless it is a job that has reached its
-///   stop.
+/// - **The records of a subscription that `work` reads itself,** if it reads on after a drop, or if the subscription is
+///   stopped or dropped meanwhile. A subscription that still runs then ends with
+///   [`Invalid`](crate::KinesisError::Invalid). The exception is a job that has reached its stop.
 ///
 /// # Errors
 ///
-/// Returns the error of `work`, and nacks the dropped deliveries with it as the reason. A
-/// [`HandlerError`](crate::HandlerError) keeps its meaning: `unavailable` declares an outage, `overloaded` postpones the
-/// records without using an attempt, and `reject` gives up a record that has failed alone.
+/// Returns the error of `work`, and nacks all dropped deliveries with it as the reason, as
+/// [`Batch::nack_because`](crate::Batch::nack_because) does. A [`HandlerError`](crate::HandlerError) keeps its meaning:
+/// `unavailable` declares an outage, `overloaded` postpones the records without using an attempt, and `reject` gives up
+/// the record. If `work` has dropped several records, `reject` is a plain error. So in a batch, reject the bad delivery
+/// itself and go on, or let [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) find it.
 ///
 /// # Cancel safety
 ///
 /// Dropping the future acknowledges nothing, and neither does a panic of `work`: its deliveries are redelivered.
 #[inline]
-pub fn ack_on_drop<T, E: Display>(work: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T, E>> {
+pub fn ack_on_drop<T, E, M>(work: impl Future<Output = Result<T, E>>) -> impl Future<Output = Result<T, E>>
+where
+    T: NoNestedResult<M>,
+    E: Display,
+{
     AckOnDrop { work: Some(work), scope: DropScope::default() }
 }
+
+/// Holds for any type but `Result`, for which the compiler cannot choose between the two implementations. Rust has no
+/// negative bounds.
+pub trait NoNestedResult<M> {}
+
+impl<T> NoNestedResult<()> for T {}
+
+impl<T, E> NoNestedResult<bool> for Result<T, E> {}
 
 /// An `async fn` would not do: if it were dropped before its first poll, a scope around it would get its deliveries.
 #[pin_project(PinnedDrop)]
@@ -101,10 +125,8 @@ impl<F> PinnedDrop for AckOnDrop<F> {
     fn drop(self: Pin<&mut Self>) {
         let mut this = self.project();
         if this.work.is_some() || !this.scope.is_empty() {
-            shielded(|| {
-                let _scope = mem::take(this.scope);
-                this.work.set(None);
-            });
+            this.scope.enter(|| this.work.set(None));
+            this.scope.cancel();
         }
     }
 }

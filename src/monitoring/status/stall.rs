@@ -19,8 +19,8 @@ use crate::{
 pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
-pub(crate) const DROP_SCOPE_ADVICE: &str = "`ack_on_drop` encloses the loop that reads the subscription, and \
-     acknowledges nothing before that loop returns. Put it around the work for one record or one batch";
+pub(crate) const DROP_SCOPE_ADVICE: &str =
+    "Read the subscription outside of `ack_on_drop`, and wrap only the work for one record or one batch";
 
 /// Advice for a record that fails with its whole batch. It keeps an operator from skipping a good record that only
 /// shares a batch with a bad record.
@@ -83,7 +83,9 @@ impl fmt::Display for HeldBy {
                 "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
                  with that setting of the step that calls it, or with `tokio::time::timeout` inside of your function",
             ),
-            Self::DropScope => f.write_str(DROP_SCOPE_ADVICE),
+            Self::DropScope => {
+                write!(f, "`ack_on_drop` encloses the loop that reads the subscription. {DROP_SCOPE_ADVICE}")
+            }
             Self::StepBeforeSink => {
                 write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}")
             }
@@ -264,7 +266,7 @@ impl StallAssessment {
                 "`in_order` cannot store a position of shard {shard} while an AckSet holds earlier records, and the \
                  shard has delivered all it may; settle the set sooner, or give it its own consumer"
             ),
-            HeldBy::DropScope => format!("shard {shard} has delivered all it may, but {DROP_SCOPE_ADVICE}"),
+            HeldBy::DropScope => format!("shard {shard} has delivered all it may, but {}", HeldBy::DropScope),
             _ => format!(
                 "shard {shard} has delivered all it may, and record {} is neither settled nor at the sink; no step may \
                  keep it until later records are written. If the step is slow, raise `patience`; if it waits for more \

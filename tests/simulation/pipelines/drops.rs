@@ -61,7 +61,7 @@ fn lend(subscription: Subscription) -> (Items, Arc<Mutex<Items>>) {
 }
 
 /// Each step of the library, while it holds records that nothing has written.
-const STEPS: [fn(Items) -> BoxFuture<'static, ()>; 16] = [
+const STEPS: [fn(Items) -> BoxFuture<'static, ()>; 15] = [
     |items| idle(items.chunks_timeout(500, seconds(60))),
     |items| idle(items.try_chunks_timeout(500, seconds(60))),
     |items| idle(items.batches(500).unwrap().max_wait(seconds(60))),
@@ -69,7 +69,6 @@ const STEPS: [fn(Items) -> BoxFuture<'static, ()>; 16] = [
     |items| idle(items.buffer_by_shard(4, slow)),
     |items| idle(items.map_retrying(4, async |_: &Item| hang(()).await)),
     |items| idle(items.resequence()),
-    |items| idle(items.fold_by_shard(|_| (), |(), _| Ok::<_, Infallible>(1))),
     |items| after_one(items.split_each(|name: &String| Ok::<_, Infallible>([name.clone(), name.clone()]))),
     |items| after_one(items.decode_each(|name: &String| Ok::<_, Infallible>(name.clone())).parallel()),
     |items| items.handle(4, async |_: &Item| hang(()).await).into_future().map(drop).boxed(),
@@ -125,6 +124,21 @@ async fn a_scope_acknowledges_nothing_that_a_built_in_sink_holds() {
         };
         in_drop_scope(timeout(seconds(3), written)).await.unwrap_err();
         assert_eq!(stats.snapshot().shards[0].acked, 0, "{is_archive}");
+    }
+}
+
+// A2, A10
+#[tokio::test(start_paused = true)]
+async fn a_scope_acknowledges_a_fold_only_if_the_step_has_yielded_it() {
+    for is_yielded in [false, true] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        let mut subscription = harness.instance("me").subscribe(horizon()).await;
+        let folds = subscription.by_ref().fold_by_shard(|_| (), |(), _| Ok::<_, Infallible>(1));
+        let mut folds = folds.max_wait(seconds(if is_yielded { 1 } else { 60 }));
+        assert_eq!(in_drop_scope(async move { timeout(seconds(3), folds.next()).await.is_ok() }).await, is_yielded);
+        subscription.close().await;
+        assert_eq!(harness.checkpoint("a").await, if is_yielded { "after a9" } else { "at a0" });
     }
 }
 
@@ -187,6 +201,65 @@ async fn a_scope_around_a_service_warns_stalls_with_its_remedy_and_acknowledges_
     assert!(stalls.len() == 1 && stalls[0].contains(AROUND_THE_LOOP), "{stalls:?}");
     assert_eq!(logs.with("stopped or dropped inside `ack_on_drop`").len(), 1);
     assert_eq!(harness.checkpoint("a").await, "at a0");
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn a_scope_that_cancels_a_borrowed_service_acknowledges_nothing() {
+    // Whether the first record is written, and whether the subscription is closed before the scope returns.
+    for (writes_first, closes) in [(true, false), (true, true), (false, true)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        let mut subscription = harness.instance("me").subscribe(horizon()).await;
+        let closer = subscription.closer();
+        let write = async |record: Delivery| {
+            sleep(seconds(if writes_first && name(&record) == "a0" { 1 } else { 60 })).await;
+            Ok(())
+        };
+        let service = async {
+            timeout(seconds(3), subscription.by_ref().try_for_each_concurrent(16, write)).await.unwrap_err();
+            if closes {
+                assert!(closer.close().now_or_never().is_none());
+            }
+        };
+        in_drop_scope(service).await;
+        let error = to_end(subscription.try_next()).await.err().map(|error| error.to_string());
+        assert_eq!(error.as_ref().map(|error| error.contains(AROUND_THE_LOOP)), (!closes).then_some(true), "{error:?}");
+        subscription.close().await;
+        assert_eq!(harness.checkpoint("a").await, "at a0", "{writes_first}, {closes}");
+    }
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn a_scope_may_fetch_its_own_batch_and_then_read_another_subscription() {
+    let (harnesses, logs) = ([Harness::new(&["a"]), Harness::new(&["a"])], CapturedLogs::new());
+    harnesses.iter().for_each(|harness| _ = harness.kinesis.put("a", 3));
+    let mut batches = harnesses[0].instance("me").subscribe(horizon()).await.batches(3).unwrap();
+    let mut other = harnesses[1].instance("me").subscribe(horizon()).await;
+    let work = async {
+        drop(batches.next().await);
+        other.try_next().await.unwrap().unwrap().ack();
+    };
+    in_drop_scope(work).await;
+    sleep(seconds(2)).await;
+    assert_eq!((harnesses[0].checkpoint("a").await.as_str(), logs.with("ack_on_drop").len()), ("after a2", 0));
+}
+
+// A2, A18
+#[tokio::test(start_paused = true)]
+async fn a_stop_just_after_the_error_of_a_scope_is_no_crash() {
+    let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+    harness.kinesis.put("a", 1);
+    for start in 0..8 {
+        let subscription = harness.instance(&start.to_string()).subscribe(horizon()).await;
+        let closer = subscription.closer();
+        let fail = async |_record| Err::<(), _>("refused");
+        let calls = subscription.close_on(sleep(millis(1_500))).then(|record| ack_on_drop(fail(record))).count();
+        assert_eq!(calls.await, 2, "start {start}");
+        closer.close().await;
+    }
+    assert_eq!(logs.with("keeps ending"), [""; 0]);
 }
 
 // A2, B6

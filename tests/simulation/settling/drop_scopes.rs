@@ -149,6 +149,31 @@ async fn a_bad_record_that_fails_its_chunk_is_the_only_dead_letter_and_has_the_e
     }
 }
 
+// A2, A7
+#[tokio::test(start_paused = true)]
+async fn a_record_that_hangs_or_panics_in_its_chunk_is_the_only_dead_letter() {
+    for (panics, drops_early) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (stream, letters) = with_letters();
+        let (_harness, subscription) = subscribed(10, stream).await;
+        let write = async |mut batch: Batch| {
+            let is_bad = batch.iter().any(|record| name(record) == "a4");
+            if drops_early {
+                drop(batch.split_off(1));
+            }
+            match is_bad {
+                true if panics => std::panic::resume_unwind(Box::new(())),
+                true => pending().await,
+                false => Ok::<_, Infallible>(()),
+            }
+        };
+        let call = |batch| timeout(seconds(1), AssertUnwindSafe(ack_on_drop(write(batch))).catch_unwind());
+        let batches = subscription.close_on(sleep(seconds(60))).batches(10).unwrap();
+        batches.try_for_each(|batch| call(batch).map(|_| Ok(()))).await.unwrap();
+        let letters = lock(&letters);
+        assert!(letters.len() == 1 && letters[0].starts_with("a4: dropped"), "{panics}, {drops_early}: {letters:?}");
+    }
+}
+
 // A2, B2, B13
 #[tokio::test(start_paused = true)]
 async fn a_handler_error_keeps_its_meaning() {
@@ -190,10 +215,13 @@ async fn the_end_of_one_subscription_in_a_scope_does_not_affect_the_records_of_a
     let (harness, mut subscription) = subscribed(2, horizon()).await;
     let [record, in_set] = take(&mut subscription, 2).await.try_into().unwrap();
     let (other, mut lookups) = subscribed(2, horizon()).await;
-    let [looked_up, other_in_set] = take(&mut lookups, 2).await.try_into().unwrap();
     let closer = lookups.closer();
-    assert!(closer.close().now_or_never().is_none());
-    in_drop_scope(async { drop((record, looked_up, AckSet::from_iter([in_set, other_in_set]), lookups)) }).await;
+    let work = async {
+        let [looked_up, other_in_set] = take(&mut lookups, 2).await.try_into().unwrap();
+        assert!(closer.close().now_or_never().is_none());
+        drop((record, looked_up, AckSet::from_iter([in_set, other_in_set])));
+    };
+    in_drop_scope(work).await;
     sleep(seconds(2)).await;
     assert_eq!([harness.checkpoint("a").await, other.checkpoint("a").await], ["after a1", "at a0"]);
 }

@@ -338,7 +338,7 @@ impl Process {
             }
             Shape::Reporting => {
                 let report = async |error| {
-                    sleep(millis(500)).await;
+                    sleep(millis(if self.world.program.acks_on_drop { 50 } else { 500 })).await;
                     Err(error)
                 };
                 self.subscribe(stream).await.try_for_each_concurrent(16, |record| handle(record).or_else(report)).await
@@ -413,6 +413,8 @@ impl Process {
 
 impl World {
     pub(super) fn new(shards: &[&str], program: Program) -> Arc<Self> {
+        // The error of a scope is a nack, after which the polls of another task show that the program goes on (A18).
+        let program = Program { acks_on_drop: program.acks_on_drop && program.shape != Shape::Channel, ..program };
         let harness = Harness::new(shards);
         Arc::new(Self { harness, program, state: Mutex::default(), table: Sink::default(), bucket: Bucket::default() })
     }
