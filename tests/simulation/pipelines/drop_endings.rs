@@ -120,9 +120,8 @@ async fn an_error_that_waits_in_a_chunk_loses_no_record() {
     let (harness, table) = (two_shards(), Table::default());
     let look_up = async |record: Result<Delivery, KinesisError>| {
         let record = record?;
-        if name(&record) == "a5" { Err(failure()) } else { Ok(record) }
+        if name(&record) == "b0" { Err(failure()) } else { Ok(record) }
     };
-    // The rows before the error are written, so that the checkpoint comes up to its record.
     let write = async |chunk: Vec<Result<Delivery, KinesisError>>| {
         for row in chunk {
             table.clone().write(row?).await?;
@@ -141,12 +140,12 @@ async fn an_error_that_waits_in_a_chunk_loses_no_record() {
 #[tokio::test(start_paused = true)]
 async fn an_error_in_an_ordered_buffer_a_task_or_a_timeout_loses_no_record() {
     for case in ["buffered", "task", "timeout"] {
-        let (harness, table) = (two_shards(), Table { refuses: Some("a5"), ..Table::default() });
+        let (harness, table) = (two_shards(), Table { refuses: Some("b0"), ..Table::default() });
         let write = |record: Delivery| {
             let delay = match name(&record) {
                 // The error waits behind this call, while later records fill the buffer.
                 "a4" => 3_000,
-                "a5" if case == "timeout" => 60_000,
+                "b0" if case == "timeout" => 60_000,
                 _ => 0,
             };
             let table = table.clone();

@@ -1,4 +1,4 @@
-//! The calls that acknowledge by dropping. Their scopes are nested, spawned or cancelled, and most errors are swallowed.
+//! The calls that acknowledge by dropping. Their scopes are nested, spawned or cancelled. Most errors are swallowed.
 
 use std::sync::Arc;
 
