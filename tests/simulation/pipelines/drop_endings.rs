@@ -198,7 +198,7 @@ async fn a_job_may_collect_its_records_write_them_and_drop_them() {
         }
         context.close().await;
         context.outcome_at_shutdown().unwrap();
-        assert_eq!((lock(&table.rows).len(), left(&harness, reliable()).await.len()), (240, 0));
+        assert_eq!((left(&harness, reliable()).await.len(), lock(&table.rows).len()), (0, 240));
         assert_eq!(logs.with("ack_on_drop"), [""; 0]);
     }
 }

@@ -234,7 +234,9 @@ async fn a_scope_that_cancels_a_borrowed_service_acknowledges_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_scope_may_fetch_its_own_batch_and_then_read_another_subscription() {
     let (harnesses, logs) = ([Harness::new(&["a"]), Harness::new(&["a"])], CapturedLogs::new());
-    harnesses.iter().for_each(|harness| _ = harness.kinesis.put("a", 3));
+    for harness in &harnesses {
+        harness.kinesis.put("a", 3);
+    }
     let mut batches = harnesses[0].instance("me").subscribe(horizon()).await.batches(3).unwrap();
     let mut other = harnesses[1].instance("me").subscribe(horizon()).await;
     let work = async {

@@ -36,14 +36,16 @@ fn with_letters() -> (KinesisStream, Arc<Mutex<Vec<String>>>) {
     (stream, letters)
 }
 
+type Holder = fn(Vec<Delivery>) -> Box<dyn Send>;
+
 /// Each kind of value that holds the duty to settle.
-const HOLDERS: [fn(Vec<Delivery>) -> Box<dyn Send>; 7] = [
+const HOLDERS: [Holder; 7] = [
     |records| Box::new(records),
     |records| Box::new(Batch::from_iter(records)),
-    |records| Box::new(Vec::from_iter(records.into_iter().map(|record| Batch::from_iter([record])))),
-    |records| Box::new(Vec::from_iter(records.into_iter().map(Acker::from))),
+    |records| Box::new(records.into_iter().map(|record| Batch::from_iter([record])).collect::<Vec<_>>()),
+    |records| Box::new(records.into_iter().map(Acker::from).collect::<Vec<_>>()),
     |records| Box::new(AckSet::from_iter(records)),
-    |records| Box::new(Vec::from_iter(records.into_iter().flat_map(|record| record.split(|_| [0, 1])))),
+    |records| Box::new(records.into_iter().flat_map(|record| record.split(|_| [0, 1])).collect::<Vec<_>>()),
     |mut records| Box::new((AckSet::from_iter(records.pop()), records)),
 ];
 
