@@ -253,8 +253,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_wakeup_for_a_finished_future_lets_no_other_start_early() {
+    #[tokio::test(start_paused = true)]
+    async fn a_wakeup_for_a_finished_future_lets_no_other_start_early() {
         let log = RefCell::default();
         let mut set = Set::new();
         (0..2).for_each(|number| set.push(yielding(&log, number, 1), number));
@@ -290,8 +290,8 @@ mod tests {
     }
 
     // B12
-    #[test]
-    fn an_early_future_that_always_yields_gets_one_turn_like_the_later_ones() {
+    #[tokio::test(start_paused = true)]
+    async fn an_early_future_that_always_yields_gets_one_turn_like_the_later_ones() {
         let log = RefCell::default();
         let mut set = Set::new();
         set.push(yielding(&log, 0, usize::MAX), 0);
