@@ -6,6 +6,7 @@
 //! - `clock`: wall-clock time. All other code measures time with tokio's monotonic clock.
 //! - `coop_snapshot`: detects whether the current task has yielded since a snapshot was taken.
 //! - `escape`: escapes control characters in text from external sources.
+//! - `logical_time`: orders events across threads, without reading a clock.
 //! - `mutex`: locks a mutex, ignoring poisoning.
 //! - `pool_wait`: lets a timeout report that the call was waiting for a pooled connection.
 //! - `redacted`: hides payloads and keys in `Debug` output, and removes quoted values from reasons in errors and logs.
@@ -28,6 +29,7 @@ pub(crate) mod clock;
 pub(crate) mod coop_snapshot;
 pub(crate) mod digest;
 pub(crate) mod escape;
+pub(crate) mod logical_time;
 pub(crate) mod mutex;
 pub(crate) mod pool_wait;
 pub(crate) mod redacted;

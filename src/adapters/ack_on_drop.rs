@@ -51,9 +51,10 @@ use crate::delivery::step::{DropScope, Nack};
 ///   that `work` only borrows. Filter with [`filter_acking`](crate::DeliveryStreamExt::filter_acking), give a task its
 ///   own `ack_on_drop`, and return the delivery from a blocking function.
 /// - **What a step of this library holds or cancels** inside `work`.
-/// - **The records of a subscription that `work` reads itself,** if it reads on after a drop, or if the subscription is
-///   stopped or dropped meanwhile. A subscription that still runs then ends with
-///   [`Invalid`](crate::KinesisError::Invalid). The exception is a job that has reached its stop.
+/// - **The records of a subscription that `work` reads itself,** directly or through a channel, if it reads on after a
+///   drop, or if the subscription is stopped or dropped meanwhile. A subscription that still runs then ends with
+///   [`Invalid`](crate::KinesisError::Invalid). The exception is a job that has reached its stop. `work` reads a
+///   subscription if it drops a record that the subscription has yielded after the call of `ack_on_drop`.
 ///
 /// # Errors
 ///
@@ -72,7 +73,7 @@ where
     T: NoNestedResult<M>,
     E: Display,
 {
-    AckOnDrop { work: Some(work), scope: DropScope::default() }
+    AckOnDrop { work: Some(work), scope: DropScope::begin() }
 }
 
 /// Holds for any type but `Result`, for which the compiler cannot choose between the two implementations. Rust has no

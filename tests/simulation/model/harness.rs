@@ -277,13 +277,13 @@ pub(crate) async fn within(subscription: &mut Subscription, time: Duration) -> V
     taken
 }
 
-/// The names of records.
 /// Runs `work` inside an `ack_on_drop` that succeeds, whatever `work` returns.
 pub(crate) async fn in_drop_scope<T>(work: impl Future<Output = T>) -> T {
     let Ok(output) = crate::ack_on_drop(async { Ok::<_, Infallible>(work.await) }).await;
     output
 }
 
+/// The names of records.
 pub(crate) fn names(deliveries: &[Delivery]) -> Vec<&str> {
     deliveries.iter().map(name).collect()
 }

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink, stream};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -246,6 +246,35 @@ async fn a_graceful_close_and_the_end_of_a_job_repeat_no_record() {
     }
 }
 
+// A2, B6, L9
+#[tokio::test(start_paused = true)]
+async fn slow_calls_are_acknowledged_after_the_stream_has_ended() {
+    let chains: [fn(Items) -> Items; 3] = [
+        |items| items,
+        |items| items.chunks_timeout(64, seconds(3)).flat_map(stream::iter).boxed(),
+        |items| look_up(items, 64, |_| seconds(6)),
+    ];
+    for ((number, chain), is_job) in chains.iter().enumerate().flat_map(|chain| [(chain, true), (chain, false)]) {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 40);
+        let instance = harness.instance("me");
+        let subscription = if is_job {
+            instance.subscribe(reliable().stop_at_tip()).await
+        } else {
+            instance.subscribe(reliable()).await.close_on(sleep(seconds(1)))
+        };
+        let closer = subscription.closer();
+        let write = async |_item: Item| {
+            sleep(seconds(6)).await;
+            Ok(())
+        };
+        to_end(chain(items(subscription)).try_for_each_concurrent(64, |item| ack_on_drop(write(item)))).await.unwrap();
+        let report = closer.close().await;
+        assert!(report.is_clean() && report.is_complete() == is_job, "chain {number}: {report}");
+        assert_eq!(harness.checkpoint("a").await, "after a39", "chain {number}, {is_job}");
+    }
+}
+
 // A2, E6
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_no_dropped_record() {
@@ -363,6 +392,42 @@ async fn the_position_of_a_failed_write_does_not_cover_a_drop_in_the_retry() {
     let subscription = harness.instance("next").subscribe(sink.resumes(reliable().stop_at_tip())).await;
     to_end(into_chunks(items(subscription), 1, &sink)).await.unwrap();
     assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0);
+}
+
+// A2, Z4
+#[tokio::test(start_paused = true)]
+async fn a_lookup_that_reads_the_position_of_its_record_is_not_taken_for_the_sink() {
+    let look_up = async |item: Item| {
+        _ = item.sink_position();
+        if item.payload() != "a3" {
+            return Ok(item);
+        }
+        drop(item);
+        sleep(seconds(2)).await;
+        Err(failure())
+    };
+    let reading = |items: Items| {
+        items.resequence().map_ok(move |item| ack_on_drop(look_up(item))).try_buffer_unordered(64).boxed()
+    };
+    for (kind, target) in Target::all().into_iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 10);
+        target.serve(&harness, reliable(), || (), reading).await.unwrap_err();
+        target.serve(&harness, reliable(), || (), |items| items).await.unwrap();
+        assert_eq!(target.tally(&[range("a", 0..10)]).await, EACH_ONCE, "{kind}");
+    }
+    for kind in 0..3 {
+        let (harness, sink) = (Harness::new(&["a"]), Sink::default());
+        harness.kinesis.put("a", 10);
+        for fails in [true, false] {
+            let subscription = harness.instance(&fails.to_string()).subscribe(sink.resumes(reliable())).await;
+            let records = items(subscription.close_on(sleep(seconds(20))));
+            let found = if fails { reading(records) } else { records };
+            assert_eq!(to_end(into_chunks(found, kind, &sink)).await.is_err(), fails);
+            sleep(seconds(5)).await;
+        }
+        assert_eq!(tally(&sink.rows(), &range("a", 0..10)).lost, 0, "chunks of kind {kind}");
+    }
 }
 
 // A2, Z4

@@ -10,11 +10,14 @@ use std::{
 
 use futures::{FutureExt, SinkExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
 use kinesis_stream_seeds::{Rng, seeds};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
 
 use super::steps::{Bucket, Item, Items, Transactions, files, in_chunks, index, items, split, to_end};
 use crate::{
-    ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Outgoing, Subscription,
+    AckSet, ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Outgoing, Subscription,
     TryChunkStreamExt, ack_on_drop,
     simulation::{
         model::{
@@ -227,6 +230,105 @@ async fn a_scope_that_cancels_a_borrowed_service_acknowledges_nothing() {
         assert_eq!(error.as_ref().map(|error| error.contains(AROUND_THE_LOOP)), (!closes).then_some(true), "{error:?}");
         subscription.close().await;
         assert_eq!(harness.checkpoint("a").await, "at a0", "{writes_first}, {closes}");
+    }
+}
+
+/// Reads the subscription in a task, which keeps it and returns how it has ended.
+fn into_channel(mut subscription: Subscription) -> (mpsc::Receiver<Delivery>, Reader) {
+    let (sender, receiver) = mpsc::channel(4);
+    let reader = tokio::spawn(async move {
+        let sent = subscription.by_ref().try_for_each(|record| sender.send(record).map(|_| Ok(()))).await;
+        (subscription, sent)
+    });
+    (receiver, reader)
+}
+
+type Reader = tokio::task::JoinHandle<(Subscription, Result<(), KinesisError>)>;
+
+/// The forms in which a worker may drop a record.
+const DROPS: [fn(Delivery); 3] =
+    [drop, |record| drop(record.split(|_| [0, 1])), |record| drop(AckSet::from_iter([record]))];
+
+// A2, L9, L10
+#[tokio::test(start_paused = true)]
+async fn a_scope_around_a_worker_that_reads_a_channel_warns_stalls_and_acknowledges_nothing() {
+    for ((form, drop_record), is_closed) in DROPS.iter().enumerate().flat_map(|it| [(it, true), (it, false)]) {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.kinesis.put("a", 200);
+        let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
+        let (mut records, reader) =
+            into_channel(subscription.close_on(sleep(seconds(if is_closed { 120 } else { 600 }))));
+        // The worker logs each error and goes on, until its channel ends or it is stopped.
+        let worker = async {
+            while let Some(record) = records.recv().await {
+                sleep(millis(10)).await;
+                drop_record(record);
+            }
+        };
+        _ = in_drop_scope(timeout(seconds(130), worker)).await;
+        drop(records);
+        let (subscription, sent) = reader.await.unwrap();
+        subscription.close().await;
+        let case = format!("form {form}, {is_closed}");
+        assert_eq!(harness.checkpoint("a").await, "at a0", "{case}");
+        let error = sent.err().map(|error| error.to_string());
+        assert_eq!(error.map(|error| error.contains(AROUND_THE_LOOP)), (!is_closed).then_some(true), "{case}");
+        assert_eq!(logs.with("it acknowledges nothing").len(), 1, "{case}");
+        // The records of a set do not count towards `max_in_flight`.
+        let stalls = logs.with("the shard is stalled");
+        assert!(form == 2 || stalls.len() == 1 && stalls[0].contains(AROUND_THE_LOOP), "{case}: {stalls:?}");
+    }
+}
+
+// A2, L9
+#[tokio::test(start_paused = true)]
+async fn a_scope_that_cancels_the_first_call_of_its_worker_at_a_stop_acknowledges_nothing() {
+    for (form, drop_record) in DROPS.iter().enumerate() {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 1);
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let (mut records, reader) = into_channel(subscription.close_on(sleep(seconds(5))));
+        in_drop_scope(async {
+            let record = records.recv().await.unwrap();
+            assert!(records.recv().await.is_none());
+            drop_record(record);
+        })
+        .await;
+        reader.await.unwrap().0.close().await;
+        assert_eq!(harness.checkpoint("a").await, "at a0", "form {form}");
+    }
+}
+
+// A2, L9
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_reads_a_channel_may_have_a_scope_for_each_batch() {
+    for ((form, drop_record), fetches_inside) in DROPS.iter().enumerate().flat_map(|it| [(it, true), (it, false)]) {
+        let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
+        harness.kinesis.put("a", 30);
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let closer = subscription.closer();
+        let (mut records, reader) = into_channel(subscription);
+        let mut fetch = async || stream::poll_fn(|cx| records.poll_recv(cx)).take(10).collect::<Vec<_>>().await;
+        let write = async |batch: Vec<Delivery>| {
+            for record in batch {
+                sleep(millis(100)).await;
+                drop_record(record);
+            }
+        };
+        for is_last in [false, false, true] {
+            if fetches_inside {
+                in_drop_scope(async { write(fetch().await).await }).await;
+            } else {
+                let batch = fetch().await;
+                // A close does not affect the records that a scope was given.
+                assert!(!is_last || closer.close().now_or_never().is_none());
+                in_drop_scope(write(batch)).await;
+            }
+        }
+        assert!(closer.close().await.is_clean());
+        reader.await.unwrap().1.unwrap();
+        let outcome = (harness.checkpoint("a").await, logs.with("ack_on_drop"));
+        assert_eq!(outcome, ("after a29".to_owned(), Vec::new()), "form {form}, {fetches_inside}");
     }
 }
 
