@@ -31,11 +31,13 @@ use crate::delivery::step::{DropScope, Nack};
 /// are nested, the innermost decides. A delivery that `work` settles keeps that outcome, and one that it returns is
 /// still yours to settle.
 ///
-/// **`Ok` says that every dropped record is done,** even one whose error or timeout `work` has swallowed. So wrap the
-/// work for one record or one batch, up to its last write. If `work` only makes a row for a later step, return the row
-/// inside its delivery, with [`Delivery::map`](crate::Delivery::map).
+/// **`Ok` says that every dropped record is done,** even one whose error or timeout `work` has swallowed, or one that
+/// still waits in a channel whose receiver `work` drops. So take one record or one batch first, and wrap the work on
+/// it, up to its last write. If `work` only makes a row for a later step, return the row inside its delivery, with
+/// [`Delivery::map`](crate::Delivery::map).
 ///
-/// An `Ok` that could contain an `Err` does not compile. Put `timeout` around `ack_on_drop`, and not inside it:
+/// An error inside a `Vec`, an `Option` or a tuple counts as swallowed, so use `try_join_all` and not `join_all`. A
+/// `Result` directly inside the `Ok` does not compile. Put `timeout` around `ack_on_drop`, and not inside it:
 ///
 /// ```compile_fail,E0283
 /// # use kinesis_stream::prelude::*;
@@ -51,10 +53,12 @@ use crate::delivery::step::{DropScope, Nack};
 ///   that `work` only borrows. Filter with [`filter_acking`](crate::DeliveryStreamExt::filter_acking), give a task its
 ///   own `ack_on_drop`, and return the delivery from a blocking function.
 /// - **What a step of this library holds or cancels** inside `work`.
-/// - **The records of a subscription that `work` reads itself,** directly or through a channel, if it reads on after a
-///   drop, or if the subscription is stopped or dropped meanwhile. A subscription that still runs then ends with
-///   [`Invalid`](crate::KinesisError::Invalid). The exception is a job that has reached its stop. `work` reads a
-///   subscription if it drops a record that the subscription has yielded after the call of `ack_on_drop`.
+/// - **The records of a subscription that `work` reads itself,** if it reads on after a drop, or if the subscription is
+///   stopped or dropped meanwhile. A subscription that still runs then ends with
+///   [`Invalid`](crate::KinesisError::Invalid). The exception is a job that has reached its stop.
+///
+/// `work` also reads a subscription if a channel or a shared buffer brings it a record that was yielded after the call
+/// of `ack_on_drop`. It reads on if it has dropped a record, has waited, and then drops such a record.
 ///
 /// # Errors
 ///
@@ -62,7 +66,8 @@ use crate::delivery::step::{DropScope, Nack};
 /// [`Batch::nack_because`](crate::Batch::nack_because) does. A [`HandlerError`](crate::HandlerError) keeps its meaning:
 /// `unavailable` declares an outage, `overloaded` postpones the records without using an attempt, and `reject` gives up
 /// the record. If `work` has dropped several records, `reject` is a plain error. So in a batch, reject the bad delivery
-/// itself and go on, or let [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) find it.
+/// itself and go on, or let [`process_chunks`](crate::adapters::TryChunksTimeout::process_chunks) find it. An
+/// `AckSet` is nacked in the same way whatever the error is, because its records have no attempts.
 ///
 /// # Cancel safety
 ///

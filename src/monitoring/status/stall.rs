@@ -20,7 +20,7 @@ pub(crate) const INFERRED_OUTAGE_ADVICE: &str =
     "If the sink is down, restore it. If the records are bad, reject them, as with `HandlerError::reject`";
 
 pub(crate) const DROP_SCOPE_ADVICE: &str =
-    "Read the subscription outside of `ack_on_drop`, and wrap only the work for one record or one batch";
+    "Take one record or one batch from the subscription, channel or buffer first, and wrap only the work on it";
 
 /// Advice for a record that fails with its whole batch. It keeps an operator from skipping a good record that only
 /// shares a batch with a bad record.
@@ -78,13 +78,15 @@ impl fmt::Display for HeldBy {
         const STEP_ADVICE: &str = "`chunks` and `try_chunks` wait until they are full, so use `chunks_timeout`; give \
                              each call a timeout";
         match self {
-            Self::UserCode => write!(f, "a handler or a step holds the record. {STEP_ADVICE}"),
+            Self::UserCode => {
+                write!(f, "a handler or a step holds the record. {STEP_ADVICE}; keep loops out of `ack_on_drop`")
+            }
             Self::HungCall => f.write_str(
                 "no call has ended for this shard lately, and other records wait for that. Give each call a `timeout`: \
                  with that setting of the step that calls it, or with `tokio::time::timeout` inside of your function",
             ),
             Self::DropScope => {
-                write!(f, "`ack_on_drop` encloses the loop that reads the subscription. {DROP_SCOPE_ADVICE}")
+                write!(f, "`ack_on_drop` encloses the loop that reads the records. {DROP_SCOPE_ADVICE}")
             }
             Self::StepBeforeSink => {
                 write!(f, "the record has not reached the sink, so a step before it holds it. {STEP_ADVICE}")

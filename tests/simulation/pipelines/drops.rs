@@ -234,8 +234,8 @@ async fn a_scope_that_cancels_a_borrowed_service_acknowledges_nothing() {
 }
 
 /// Reads the subscription in a task, which keeps it and returns how it has ended.
-fn into_channel(mut subscription: Subscription) -> (mpsc::Receiver<Delivery>, Reader) {
-    let (sender, receiver) = mpsc::channel(4);
+fn into_channel(mut subscription: Subscription, size: usize) -> (mpsc::Receiver<Delivery>, Reader) {
+    let (sender, receiver) = mpsc::channel(size);
     let reader = tokio::spawn(async move {
         let sent = subscription.by_ref().try_for_each(|record| sender.send(record).map(|_| Ok(()))).await;
         (subscription, sent)
@@ -252,12 +252,15 @@ const DROPS: [fn(Delivery); 3] =
 // A2, L9, L10
 #[tokio::test(start_paused = true)]
 async fn a_scope_around_a_worker_that_reads_a_channel_warns_stalls_and_acknowledges_nothing() {
-    for ((form, drop_record), is_closed) in DROPS.iter().enumerate().flat_map(|it| [(it, true), (it, false)]) {
+    // The larger channel takes the whole backlog before the first drop.
+    let cases = [(4, true), (4, false), (1_000, true), (1_000, false)];
+    for ((form, drop_record), (size, is_closed)) in DROPS.iter().enumerate().flat_map(|it| cases.map(|case| (it, case)))
+    {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 200);
         let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;
         let (mut records, reader) =
-            into_channel(subscription.close_on(sleep(seconds(if is_closed { 120 } else { 600 }))));
+            into_channel(subscription.close_on(sleep(seconds(if is_closed { 120 } else { 600 }))), size);
         // The worker logs each error and goes on, until its channel ends or it is stopped.
         let worker = async {
             while let Some(record) = records.recv().await {
@@ -269,7 +272,7 @@ async fn a_scope_around_a_worker_that_reads_a_channel_warns_stalls_and_acknowled
         drop(records);
         let (subscription, sent) = reader.await.unwrap();
         subscription.close().await;
-        let case = format!("form {form}, {is_closed}");
+        let case = format!("form {form}, {size}, {is_closed}");
         assert_eq!(harness.checkpoint("a").await, "at a0", "{case}");
         let error = sent.err().map(|error| error.to_string());
         assert_eq!(error.map(|error| error.contains(AROUND_THE_LOOP)), (!is_closed).then_some(true), "{case}");
@@ -287,7 +290,7 @@ async fn a_scope_that_cancels_the_first_call_of_its_worker_at_a_stop_acknowledge
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         let subscription = harness.instance("me").subscribe(horizon()).await;
-        let (mut records, reader) = into_channel(subscription.close_on(sleep(seconds(5))));
+        let (mut records, reader) = into_channel(subscription.close_on(sleep(seconds(5))), 4);
         in_drop_scope(async {
             let record = records.recv().await.unwrap();
             assert!(records.recv().await.is_none());
@@ -307,12 +310,16 @@ async fn a_worker_that_reads_a_channel_may_have_a_scope_for_each_batch() {
         harness.kinesis.put("a", 30);
         let subscription = harness.instance("me").subscribe(horizon()).await;
         let closer = subscription.closer();
-        let (mut records, reader) = into_channel(subscription);
+        let (mut records, reader) = into_channel(subscription, 4);
         let mut fetch = async || stream::poll_fn(|cx| records.poll_recv(cx)).take(10).collect::<Vec<_>>().await;
         let write = async |batch: Vec<Delivery>| {
+            sleep(millis(100)).await;
             for record in batch {
-                sleep(millis(100)).await;
                 drop_record(record);
+                // Records that a scope was given may be dropped at any time.
+                if !fetches_inside {
+                    sleep(millis(100)).await;
+                }
             }
         };
         for is_last in [false, false, true] {
@@ -334,6 +341,52 @@ async fn a_worker_that_reads_a_channel_may_have_a_scope_for_each_batch() {
 
 // A2
 #[tokio::test(start_paused = true)]
+async fn a_scope_around_a_service_acknowledges_no_record_that_was_read_ahead() {
+    // Whether the scope writes a record before it cancels the next, and whether the subscription is closed by then.
+    for (writes_first, closes) in [(true, false), (true, true), (false, true)] {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 4);
+        let subscription = harness.instance("me").subscribe(horizon()).await;
+        let closer = subscription.closer();
+        let mut rows = items(subscription).map_ok(slow).try_buffered(4);
+        rows.try_next().await.unwrap().unwrap().ack();
+        let write = async |row: Item| {
+            sleep(seconds(if writes_first && index(&row) == 1 { 1 } else { 60 })).await;
+            Ok(())
+        };
+        let service = async {
+            timeout(seconds(3), rows.by_ref().try_for_each(write)).await.unwrap_err();
+            assert!(!closes || closer.close().now_or_never().is_none());
+        };
+        in_drop_scope(service).await;
+        drop(rows);
+        closer.close().await;
+        assert_eq!(harness.checkpoint("a").await, "after a0", "{writes_first}, {closes}");
+    }
+}
+
+// A2
+#[tokio::test(start_paused = true)]
+async fn a_scope_may_flush_a_buffer_that_has_grown_since_it_began() {
+    let harness = Harness::new(&["a"]);
+    harness.kinesis.put("a", 2);
+    let subscription = harness.instance("me").subscribe(horizon()).await;
+    let closer = subscription.closer();
+    let (mut records, _reader) = into_channel(subscription, 4);
+    let mut buffer = vec![records.recv().await.unwrap(), records.recv().await.unwrap()];
+    let flush = async {
+        harness.kinesis.put("a", 1);
+        buffer.push(records.recv().await.unwrap());
+        sleep(millis(100)).await;
+        buffer.clear();
+    };
+    in_drop_scope(flush).await;
+    assert!(closer.close().await.is_clean());
+    assert_eq!(harness.checkpoint("a").await, "after a2");
+}
+
+// A2
+#[tokio::test(start_paused = true)]
 async fn a_scope_may_fetch_its_own_batch_and_then_read_another_subscription() {
     let (harnesses, logs) = ([Harness::new(&["a"]), Harness::new(&["a"])], CapturedLogs::new());
     for harness in &harnesses {
@@ -342,7 +395,10 @@ async fn a_scope_may_fetch_its_own_batch_and_then_read_another_subscription() {
     let mut batches = harnesses[0].instance("me").subscribe(horizon()).await.batches(3).unwrap();
     let mut other = harnesses[1].instance("me").subscribe(horizon()).await;
     let work = async {
-        drop(batches.next().await);
+        for record in batches.next().await.unwrap().unwrap() {
+            drop(record);
+            sleep(millis(10)).await;
+        }
         other.try_next().await.unwrap().unwrap().ack();
     };
     in_drop_scope(work).await;

@@ -250,3 +250,28 @@ async fn a_drop_on_another_thread_or_in_a_filter_is_redelivered_and_the_log_name
         assert_eq!((harness.checkpoint("a").await.as_str(), logs.with(remedy).len()), ("at a0", 1));
     }
 }
+
+// A2
+#[test]
+fn a_scope_can_be_dropped_by_the_destructor_of_a_thread_local() {
+    struct Work(Arc<Mutex<Option<bool>>>);
+    impl Drop for Work {
+        fn drop(&mut self) {
+            *lock(&self.0) = Some(std::thread::panicking());
+        }
+    }
+    thread_local! {
+        static RUNTIME: tokio::runtime::Runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    }
+    let has_panicked = Arc::default();
+    let work = Work(Arc::clone(&has_panicked));
+    let start = async {
+        tokio::spawn(ack_on_drop(async move {
+            let _work = work;
+            pending::<Result<(), Infallible>>().await
+        }));
+        tokio::task::yield_now().await;
+    };
+    std::thread::spawn(|| RUNTIME.with(|runtime| runtime.block_on(start))).join().unwrap();
+    assert_eq!(*lock(&has_panicked), Some(false));
+}
