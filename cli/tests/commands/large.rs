@@ -10,7 +10,8 @@ use super::{records::gzip, served::Served, *};
 async fn run_capped(served: &Served, command: &str) -> Ended {
     let tool = env!("CARGO_BIN_EXE_kinesis-stream");
     let line = format!("ulimit -d 262144; set -o pipefail; TOKIO_WORKER_THREADS=2 '{tool}' {command}");
-    finish(served.in_shell(Command::new("bash")).args(["-c", &line]), b"").await
+    // An unoptimized build parses these inputs for tens of seconds, and shares the processor with the other tests.
+    finish_within(5 * PATIENCE, served.in_shell(Command::new("bash")).args(["-c", &line]), b"").await
 }
 
 fn logs(group: &str, events: usize) -> Vec<u8> {

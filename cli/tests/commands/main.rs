@@ -166,6 +166,10 @@ async fn run(words: impl IntoIterator<Item = String>) -> Ended {
 }
 
 async fn finish(command: &mut Command, input: &[u8]) -> Ended {
+    finish_within(PATIENCE, command, input).await
+}
+
+async fn finish_within(limit: Duration, command: &mut Command, input: &[u8]) -> Ended {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let (mut stdin, input) = (child.stdin.take().unwrap(), input.to_vec());
     // It fails if the command ends without reading.
@@ -173,10 +177,10 @@ async fn finish(command: &mut Command, input: &[u8]) -> Ended {
     let (mut stdout, mut stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let output = async { try_join!(stdout.read_to_end(&mut out), stderr.read_to_end(&mut err)) };
-    let ended = timeout(PATIENCE, output).await;
+    let ended = timeout(limit, output).await;
     let text = |bytes| String::from_utf8(bytes).unwrap();
     let (out, err) = (text(out), text(err));
-    assert!(ended.is_ok(), "{command:?} has not ended in {PATIENCE:?}: {out}{err}");
+    assert!(ended.is_ok(), "{command:?} has not ended in {limit:?}: {out}{err}");
     Ended { code: child.wait().await.unwrap().code().unwrap(), out, err }
 }
 
