@@ -45,8 +45,8 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            DeliveryPoll, Nack, PanicPayload, RetryLocation, SavedAttempts, StartPhase, StepId, StepRetryState,
-            StepRole, admit_start, panic_reason,
+            DeliveryPoll, Nack, PanicPayload, RetryLocation, SavedAttempts, StartPhase, StepId, StepInput,
+            StepRetryState, admit_start, panic_reason,
         },
     },
     error::function::FunctionError,
@@ -189,13 +189,11 @@ pub(super) struct RetryingCalls<T, F, Fut> {
     last_failure_was_timeout: bool,
 }
 
-/// Creates the [`RetryingCalls`] for a step that runs up to `n` concurrent calls of `f`. `max_items` is the upper bound
-/// of the source's size hint.
+/// Creates the [`RetryingCalls`] for a step that runs up to `n` concurrent calls of `f`.
 pub(super) fn retrying_calls<T, U, X, Kind, F>(
-    max_items: Option<usize>,
+    input: StepInput,
     n: usize,
     f: F,
-    role: StepRole,
 ) -> RetryingCalls<T, F, impl Future<Output = Called<T, U>> + use<T, U, X, Kind, F>>
 where
     F: AsyncFnOnce(&Delivery<T>) -> Result<U, X>,
@@ -203,8 +201,8 @@ where
 {
     // `handle` with a single slot must preserve the order of an upstream resequencer, even while a delivery fails and
     // later deliveries wait here. So resequenced deliveries queue by shard.
-    let queue_by = if role == StepRole::Handle && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
-    let executor = KeyedExecutor::new(max_items, role, queue_by, n);
+    let queue_by = if input.is_ending() && n <= 1 { QueueBy::ResequencedShard } else { QueueBy::Nothing };
+    let executor = KeyedExecutor::new(input, queue_by, n);
     RetryingCalls {
         executor,
         retries: RetryQueue::new(),
@@ -350,11 +348,11 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         (nack, reason): (Nack, NackReason),
         queue: BusyQueue,
     ) {
-        if self.executor.input.role == StepRole::Handle {
+        if self.executor.input.is_ending() {
             delivery.enable_jitter();
         }
         // `handle` retries only parts in place. It is the last step, so the subscription can redeliver a whole record.
-        if self.executor.input.role == StepRole::Handle && !delivery.is_part() {
+        if self.executor.input.is_ending() && !delivery.is_part() {
             drop(delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::Subscription));
             return self.executor.release_queue(queue);
         }

@@ -30,7 +30,7 @@ use self::{
     open_chunk::OpenChunk,
 };
 use crate::{
-    delivery::step::{FlushRequests, ShieldEnd, ShieldStart, StepInput, StepRole, poll_scope},
+    delivery::step::{EndingNeeds, FlushRequests, ShieldEnd, ShieldStart, StepInput, StepRole, poll_scope},
     error::KinesisError,
     util::yielding::YieldPoint,
 };
@@ -89,7 +89,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
-        let input = StepInput::new(StepRole::ChunkFiller);
+        let input = StepInput::new(StepRole::Worker);
         ChunksTimeout {
             source: self,
             input,
@@ -138,7 +138,7 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
-        let input = StepInput::new(StepRole::ChunkFiller);
+        let input = StepInput::new(StepRole::Worker);
         TryChunksTimeout {
             source: self,
             input,
@@ -206,7 +206,7 @@ impl<S, T> ChunksTimeout<S, T> {
         F: FnMut(Vec<T>) -> Fut,
         Fut: Future<Output = ()>,
     {
-        let buffer = ChunkBuffer::new(StepInput::new(StepRole::ForEachChunk), self.chunk, None, self.ended);
+        let buffer = ChunkBuffer::new(StepInput::new(StepRole::Last), self.chunk, None, self.ended);
         ForEachChunk { calls: ChunkCalls::new(self.source, buffer), f }
     }
 }
@@ -356,18 +356,17 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         S: Stream,
         E: From<KinesisError>,
     {
-        let (source, buffer) = self.into_buffer(StepRole::ForEachChunk);
-        TryForEachChunk { calls: ChunkCalls::new(source, buffer), f }
+        let (source, buffer) = self.into_buffer(EndingNeeds::default());
+        TryForEachChunk { calls: ChunkCalls::new(source, buffer), f, result: None }
     }
 
     /// Splits the adapter into its source and a buffer with the items collected so far, for a step that makes a call
     /// for each chunk, and returns the outcome of a job.
-    pub(super) fn into_buffer(self, role: StepRole) -> (S, ChunkBuffer<T, E>)
+    pub(super) fn into_buffer(self, needs: EndingNeeds) -> (S, ChunkBuffer<T, E>)
     where
         S: Stream,
     {
-        let mut input = StepInput::new(role).reporting_outcome();
-        input.set_length(self.source.size_hint().1);
+        let input = StepInput::for_ending(needs).with_length(self.source.size_hint().1);
         (self.source, ChunkBuffer::new(input, self.chunk, self.error, self.ended))
     }
 }

@@ -45,7 +45,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            DeliveryPoll, DrainWait, RecordOutcome, StepInput, StepRetryState, StepRole, cancel_calls, nack_unstarted,
+            DeliveryPoll, DrainWait, RecordOutcome, StepInput, StepRetryState, cancel_calls, nack_unstarted,
             poll_scope, shielded,
         },
     },
@@ -84,18 +84,15 @@ pub(super) struct RetryBacklog {
 }
 
 impl<T, Fut> KeyedExecutor<T, Fut> {
-    /// Creates an executor with `n` slots, or one slot if `n` is 0. `max_items` is the maximum number of items that the
-    /// input will yield, if known.
-    pub(super) fn new(max_items: Option<usize>, role: StepRole, queue_by: QueueBy<T>, n: usize) -> Self {
-        let mut input = StepInput::new(role);
-        input.set_length(max_items);
+    /// Creates an executor with `n` slots, or one slot if `n` is 0.
+    pub(super) fn new(input: StepInput, queue_by: QueueBy<T>, n: usize) -> Self {
         let mut keys = KeyOrder::new(queue_by);
-        keys.reorder_detector.is_last_step = role == StepRole::Handle;
+        keys.reorder_detector.is_last_step = input.is_ending();
         Self {
             dispatcher: Dispatcher::new(keys, Slots::new(n.max(1), input.stopped_shards().clone())),
+            yield_point: if input.is_ending() { YieldPoint::within_poll() } else { YieldPoint::between_items() },
             input,
             has_abandoned_source: false,
-            yield_point: if role == StepRole::Handle { YieldPoint::within_poll() } else { YieldPoint::between_items() },
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -327,10 +324,6 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
     pub(super) fn poll_progress_timeout(&mut self, backlog: RetryBacklog, cx: &mut Context<'_>) -> Poll<()> {
         self.yield_point.reset();
         self.input.set_saturated(!poll_scope::is_held_back() && self.dispatcher.slots.is_saturated());
-        if self.input.is_open() {
-            self.input.slow_drain.reset();
-            return Poll::Pending;
-        }
         let RetryBacklog { retries, refused, has_timed_out } = backlog;
         let calls = self.dispatcher.running.len() + retries + refused;
         let awaited = if poll_scope::is_held_back() {
@@ -338,18 +331,18 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         } else if !self.input.has_ended && self.dispatcher.slots.has_free() && self.dispatcher.waiting_count() == 0 {
             // This step still accepts items, so an upstream step must be delaying the end of the input.
             DrainWait::BusyUpstreamStep
-        } else if retries > 0 && self.input.role == StepRole::Handle {
+        } else if retries > 0 && self.input.is_ending() {
             DrainWait::HandleRetries
         } else if refused > 0 {
             DrainWait::OverloadedSink
-        } else if calls > 0 && self.input.role == StepRole::Handle {
+        } else if calls > 0 && self.input.is_ending() {
             DrainWait::HandleCalls { has_more: self.dispatcher.waiting_count() > 0 || !self.input.has_ended }
         } else if calls > 0 {
-            DrainWait::CallsBeforeHandle { has_timed_out }
+            DrainWait::CallsBeforeEnding { has_timed_out }
         } else {
             DrainWait::PausedShard
         };
-        ready!(self.input.poll_progress_timeout(awaited, calls + self.dispatcher.waiting_count(), cx));
+        ready!(self.input.poll_progress_timeout(awaited, Some(calls + self.dispatcher.waiting_count()), cx));
         cancel_calls(|| self.cancel());
         Poll::Ready(())
     }
@@ -400,7 +393,7 @@ impl<T, Fut> KeyedExecutor<T, Fut> {
         self.input.no_progress.reset();
         // The step is about to yield an item. The time until its next poll is spent in its consumer, so it does not
         // count as saturation.
-        if self.input.role != StepRole::Handle {
+        if !self.input.is_ending() {
             self.input.set_saturated(false);
         }
         let Some(tracked) = queue else { return };

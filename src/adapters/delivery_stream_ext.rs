@@ -17,7 +17,7 @@ use super::{
 use crate::{
     delivery::{
         Delivery,
-        step::{StepId, StepRole},
+        step::{EndingNeeds, StepId, StepInput, StepRole},
     },
     error::{KinesisError, function::FunctionError},
 };
@@ -119,7 +119,8 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         X: FunctionError<Kind>,
         E: Into<KinesisError>,
     {
-        let calls = retrying_calls(self.size_hint().1, n, f, StepRole::Handle);
+        let input = StepInput::for_ending(EndingNeeds { closes_sources: true, ..EndingNeeds::default() });
+        let calls = retrying_calls(input.with_length(self.size_hint().1), n, f);
         Handle::new(self, calls)
     }
 
@@ -177,7 +178,7 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
         F: AsyncFn(&Delivery<T>) -> Result<U, X> + Clone,
         X: FunctionError<Kind>,
     {
-        let calls = retrying_calls(self.size_hint().1, n, f, StepRole::Worker);
+        let calls = retrying_calls(StepInput::new(StepRole::Worker).with_length(self.size_hint().1), n, f);
         MapRetrying::new(self, calls)
     }
 

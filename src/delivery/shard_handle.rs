@@ -70,8 +70,6 @@ pub(crate) enum StepEvent<'a> {
     NoPosition,
     /// A fold intentionally stays open for up to this long, which does not count towards a stall (L10).
     FoldWait(Duration),
-    /// Calls were cancelled because they outlasted the drain after their input ended (L9).
-    CallsCancelled,
     /// A step with this many slots withholds its last free slot from this shard (B10).
     SlotWithheld(usize),
     /// `split_each` was dropped before the end of its input, while holding back this many parts (B11).
@@ -231,7 +229,6 @@ impl ShardHandle {
             StepEvent::SmallGroups => context.warn_of_small_groups(),
             StepEvent::TooManyGroups(max_groups) => context.warn_of_many_groups(max_groups),
             StepEvent::NoPosition => context.warn_of_no_position(&shard.id),
-            StepEvent::CallsCancelled => context.warn_of_cancelled_calls(),
             StepEvent::SlotWithheld(n) => context.warn_of_reserved_slot(&shard.id, n),
             StepEvent::DroppedParts(parts) => context.warn_of_dropped_parts(parts),
             StepEvent::FoldWait(folds) => {

@@ -69,6 +69,7 @@ pub(crate) use crate::{
     engine::{
         budget::{ShardCount, SharedLimitUsage},
         state::{
+            context::pipeline_state::EndingNeeds,
             failures::{nack::Nack, panics::PanicPayload},
             progress::{
                 assignment::{Assignment, AssignmentStatus},

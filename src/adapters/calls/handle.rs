@@ -57,7 +57,7 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
         Self {
             pipeline: Some(HandlePipeline { calls, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }),
-            input: StepInput::new(StepRole::Handle),
+            input: StepInput::new(StepRole::Worker),
             error: None,
             panic: None,
         }

@@ -3,8 +3,10 @@
 use std::{
     convert::{Infallible, identity},
     fmt,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     task::{Context, Poll, ready},
+    thread,
 };
 
 use futures::{FutureExt, Stream, TryFuture, future::NeverError};
@@ -24,6 +26,7 @@ pub struct TryForEachChunk<S, T, E, Fut, F> {
     #[pin]
     pub(super) calls: ChunkCalls<S, T, E, Fut>,
     pub(super) f: F,
+    pub(super) result: Option<thread::Result<Result<(), E>>>,
 }
 
 impl<S, T, E, Fut, F> Future for TryForEachChunk<S, T, E, Fut, F>
@@ -38,14 +41,19 @@ where
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
         if this.calls.source.is_some() {
-            let result = match this.calls.as_mut().poll_run(identity, this.f, cx) {
-                Poll::Ready(result) => result,
-                Poll::Pending => ready!(this.calls.as_mut().poll_job_overdue(cx)),
-            };
+            *this.result =
+                Some(match catch_unwind(AssertUnwindSafe(|| this.calls.as_mut().poll_run(identity, this.f, cx))) {
+                    Ok(Poll::Ready(result)) => Ok(result),
+                    Ok(Poll::Pending) => Ok(ready!(this.calls.as_mut().poll_job_overdue(cx))),
+                    Err(panic) => Err(panic),
+                });
+            this.calls.as_mut().project().buffer.input.abandon();
             this.calls.as_mut().cancel();
-            this.calls.buffer.input.end_with(result)?;
         }
-        this.calls.project().buffer.input.poll_job_outcome(cx).map_err(E::from)
+        let input = &mut this.calls.project().buffer.input;
+        let outcome = ready!(input.poll_outcome(cx));
+        let result = this.result.take().unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| resume_unwind(panic));
+        Poll::Ready(input.end_with(result).and(outcome.map_err(E::from)))
     }
 }
 
@@ -69,9 +77,12 @@ impl<S: Stream<Item = T>, T, Fut: Future<Output = ()>, F: FnMut(Vec<T>) -> Fut> 
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
-        let Ok(()) = ready!(this.calls.as_mut().poll_run(Ok, |chunk| (this.f)(chunk).never_error(), cx));
-        this.calls.cancel();
-        Poll::Ready(())
+        if this.calls.source.is_some() {
+            let Ok(()) = ready!(this.calls.as_mut().poll_run(Ok, |chunk| (this.f)(chunk).never_error(), cx));
+            this.calls.as_mut().project().buffer.input.abandon();
+            this.calls.as_mut().cancel();
+        }
+        this.calls.project().buffer.input.poll_outcome(cx).map(drop)
     }
 }
 

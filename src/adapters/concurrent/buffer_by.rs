@@ -15,7 +15,7 @@ use crate::{
     adapters::order::resequencer::Resequencer,
     delivery::{
         Delivery,
-        step::{OwningCall, ShieldEnd, ShieldStart, StepRole, poll_scope},
+        step::{OwningCall, ShieldEnd, ShieldStart, StepInput, StepRole, poll_scope},
     },
 };
 
@@ -84,7 +84,8 @@ impl<S, T, F, Fut> BufferBy<S, T, F, Fut> {
     where
         S: Stream,
     {
-        let executor = KeyedExecutor::new(source.size_hint().1, StepRole::Worker, queue_by, n);
+        let input = StepInput::new(StepRole::Worker).with_length(source.size_hint().1);
+        let executor = KeyedExecutor::new(input, queue_by, n);
         Self { source, executor, f, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 

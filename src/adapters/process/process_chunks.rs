@@ -5,10 +5,11 @@
 
 use std::{
     fmt,
-    ops::ControlFlow,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    thread,
     time::Duration,
 };
 
@@ -26,9 +27,10 @@ use crate::{
         batches::batch::Batch,
         chunks::{TryChunksTimeout, buffer::ChunkBuffer},
     },
+    config::timing::MAX_CHUNK_PROBE_RECORDS,
     delivery::{
         Delivery,
-        step::{StepInput, StepRole},
+        step::{EndingNeeds, StepInput},
     },
     error::{KinesisError, function::FunctionError},
     util::{timer::Timer, yielding::YieldPoint},
@@ -126,13 +128,14 @@ where
         X: FunctionError<Kind>,
         E: From<KinesisError>,
     {
-        let (source, buffer) = self.into_buffer(StepRole::ProcessChunks);
+        let needs =
+            EndingNeeds { closes_sources: false, stops_probes: true, max_probe_records: MAX_CHUNK_PROBE_RECORDS };
+        let (source, buffer) = self.into_buffer(needs);
         ProcessChunks {
             source: Some(source),
             writer: ChunkWriter::new(Handler::new(handler, interpret), &buffer),
             buffer,
-            failed_at: None,
-            no_progress_since: None,
+            result: None,
             timer: Timer::default(),
         }
     }
@@ -147,10 +150,7 @@ pub struct ProcessChunks<S, T, E, F, Fut: Future> {
     source: Option<S>,
     buffer: ChunkBuffer<Delivery<T>, E>,
     writer: ChunkWriter<T, F, Fut>,
-    /// When the first error from the source arrived.
-    failed_at: Option<Instant>,
-    /// When the source ended or a call last succeeded after that. The drain deadline counts from this time.
-    no_progress_since: Option<Instant>,
+    result: Option<thread::Result<Result<(), E>>>,
     timer: Timer,
 }
 
@@ -243,10 +243,13 @@ where
             }
             // 6. Check the deadline in every round, because a sink that fails immediately always counts as progress
             //    here.
-            match self.poll_deadlines(cx) {
-                Poll::Ready(ControlFlow::Break(())) => return Poll::Ready(()),
-                Poll::Pending if !has_progressed => return Poll::Pending,
-                Poll::Ready(ControlFlow::Continue(())) | Poll::Pending => {}
+            let wait = self.buffer.input.wait_for_batches(self.writer.has_work() || self.writer.has_blocked_rows());
+            if self.buffer.input.poll_deadlines(wait, self.writer.is_busy(), None, cx).is_ready() {
+                return Poll::Ready(());
+            }
+            let is_due = self.writer.due_at(Instant::now()).is_some_and(|at| self.timer.poll(at, cx).is_ready());
+            if !is_due && !has_progressed {
+                return Poll::Pending;
             }
         }
     }
@@ -259,7 +262,7 @@ where
             self.buffer.input.watch_chunk_call(None);
         }
         if polled == Poll::Ready(WriterEvent::CallSucceeded) {
-            *self.no_progress_since = None;
+            self.buffer.input.no_progress.reset();
         }
         self.buffer.input.watch_chunk_call(self.writer.pending_call_limit());
         self.writer.requeue_due_parts(self.buffer, Instant::now());
@@ -273,41 +276,11 @@ where
             self.writer.has_blocked_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
         self.buffer.set_busy(self.writer.has_work() || has_waiting_rows);
         let filled = self.buffer.poll_fill(self.source.as_mut(), register_row, yield_point, cx);
-        if self.buffer.has_failed() && self.failed_at.is_none() {
-            *self.failed_at = Some(Instant::now());
+        if self.buffer.has_failed() {
+            self.buffer.input.on_error();
             self.buffer.input.close_behind_channel();
         }
         filled
-    }
-
-    /// Waits for the next timer. Returns `Break` once the step has to abandon its remaining rows, because the deadline
-    /// after a close, after an error or after the end of the input has passed.
-    fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
-        if self.buffer.input.poll_drain_expired(self.writer.is_busy(), cx).is_ready() {
-            return Poll::Ready(ControlFlow::Break(()));
-        }
-        let now = Instant::now();
-        let deadline = self.deadline(now);
-        if deadline.is_some_and(|deadline| deadline <= now) {
-            // No warning is logged in addition to an error.
-            if !self.buffer.has_failed() {
-                self.buffer.input.warn_of_cancelled_calls();
-            }
-            return Poll::Ready(ControlFlow::Break(()));
-        }
-        let Some(wake_at) = deadline.into_iter().chain(self.writer.due_at(now)).min() else { return Poll::Pending };
-        self.timer.poll(wake_at, cx).map(ControlFlow::Continue)
-    }
-
-    /// Returns the deadline for the remaining rows once the source has failed or ended, or `None` if there is no such
-    /// deadline. When the deadline passes, `process_chunks` cancels its call, nacks these rows and ends.
-    fn deadline(&mut self, now: Instant) -> Option<Instant> {
-        let since = match *self.failed_at {
-            Some(failed_at) => failed_at,
-            None if self.buffer.input.has_ended => *self.no_progress_since.get_or_insert(now),
-            None => return None,
-        };
-        since.checked_add(self.buffer.input.final_chunks_timeout(self.failed_at.is_some())?)
     }
 }
 
@@ -324,17 +297,19 @@ where
         let mut this = self.project();
         if this.source.is_some() {
             let started_at = Instant::now();
-            let polled = this.poll_phases(cx);
+            let polled = catch_unwind(AssertUnwindSafe(|| this.poll_phases(cx)));
             this.buffer.input.record_busy_since(started_at);
-            if polled.is_pending() {
+            if matches!(polled, Ok(Poll::Pending)) {
                 this.buffer.input.set_saturated(this.writer.is_busy());
                 return Poll::Pending;
             }
-            let result = this.buffer.take_failure();
+            *this.result = Some(polled.map(|_| this.buffer.take_failure()));
+            this.buffer.input.abandon();
             this.cancel();
-            this.buffer.input.end_with(result)?;
         }
-        this.buffer.input.poll_job_outcome(cx).map_err(E::from)
+        let outcome = ready!(this.buffer.input.poll_outcome(cx));
+        let result = this.result.take().unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| resume_unwind(panic));
+        Poll::Ready(this.buffer.input.end_with(result).and(outcome.map_err(E::from)))
     }
 }
 

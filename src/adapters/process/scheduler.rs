@@ -27,7 +27,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
-        step::{Buffered, RecordKey, ResequenceStage, ShardHandle, SinkId, StepEvent, StepId, WatchedCalls},
+        step::{Buffered, RecordKey, ResequenceStage, SinkId, StepEvent, StepId, WatchedCalls},
     },
     util::{mutex::lock, timer::Timer},
 };
@@ -63,8 +63,6 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     pub(super) is_in_order: bool,
     /// Warns if records arrive out of order. Set by `in_order`, unless `group_by` reorders the records on purpose.
     pub(super) reorder_detector: Option<ReorderDetector>,
-    /// The shard of the most recent batch, which gives access to the subscription's settings.
-    pub(super) last_shard: Option<ShardHandle>,
     /// When to check for shards that are leaving.
     recheck_at: Option<Instant>,
     timer: Timer,
@@ -97,7 +95,6 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
             is_in_order: false,
             reorder_detector: None,
             builtin_sink_limits: None,
-            last_shard: None,
             recheck_at: None,
             timer: Timer::default(),
         }
@@ -149,7 +146,6 @@ where
             return drop(Buffered::new(batch));
         }
         first.handle().report(StepEvent::BatchStarted);
-        self.last_shard = Some(first.handle().clone());
         // A batch for an exactly-once sink has passed a resequencer, so its order needs no check.
         if let Some(detector) = &mut self.reorder_detector
             && first.stage() != ResequenceStage::SINK
@@ -288,17 +284,11 @@ where
         }
     }
 
-    /// Waits until a delay or backoff has elapsed, until it is time to check for leaving shards, or until `deadline`.
+    /// Waits until a delay or backoff has elapsed, or until it is time to check for leaving shards.
     /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
-    pub(super) fn poll_timer(
-        &mut self,
-        cx: &mut Context<'_>,
-        has_waiting: bool,
-        deadline: Option<Instant>,
-        now: Instant,
-    ) -> Poll<()> {
+    pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
         let backoff_end = self.refused.due_at(|end| self.capacity.pacer.retry_time(end));
-        let due = [self.retries.due_at(), backoff_end, deadline].into_iter().flatten().min();
+        let due = [self.retries.due_at(), backoff_end].into_iter().flatten().min();
         if !has_waiting && self.delayed.is_empty() && due.is_none() {
             return Poll::Pending;
         }

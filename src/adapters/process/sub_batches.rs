@@ -355,11 +355,6 @@ impl<T> SubBatches<T> {
         self.retry.take_if(|_| !is_in_order).map(|(failed, delay)| (failed, delay.unwrap_or_default()))
     }
 
-    /// Returns whether the sink refused items of the call that has just finished.
-    pub(super) fn is_refused(&self) -> bool {
-        matches!(self.acceptance, Some(SinkAcceptance::ItemsRefused { .. }))
-    }
-
     /// Returns whether a call has ended whose result is not [recorded](Self::record_result) yet.
     pub(super) fn has_result(&self) -> bool {
         self.acceptance.is_some()

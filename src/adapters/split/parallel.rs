@@ -34,8 +34,7 @@ pub struct ParallelDecodeEach<S, T, U, E, F> {
 
 impl<S: Stream, T, U, E, F> ParallelDecodeEach<S, T, U, E, F> {
     pub(super) fn new(source: S, jobs: DecodeJobs<T, U, F>) -> Self {
-        let mut input = StepInput::new(StepRole::Worker);
-        input.set_length(source.size_hint().1);
+        let input = StepInput::new(StepRole::Worker).with_length(source.size_hint().1);
         Self { jobs, source, error: None, input, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 
@@ -73,18 +72,6 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> PinnedDecoder<'_, S, 
         }
         self.jobs.start_waiting();
     }
-
-    /// Returns `Ready` once the jobs have outlasted the drain of a close, or have made no progress for too long after
-    /// the end of the input (B9, L9). The decoder then drops its jobs, which nacks their records, and ends.
-    fn poll_deadlines(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.input.poll_drain_expired(true, cx).is_ready() {
-            return Poll::Ready(());
-        }
-        if self.input.is_open() {
-            return Poll::Pending;
-        }
-        self.input.poll_progress_timeout(DrainWait::CallsBeforeHandle { has_timed_out: false }, self.jobs.len(), cx)
-    }
 }
 
 impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDecodeEach<S, T, U, E, F> {
@@ -106,7 +93,8 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
                 this.take_input(true, cx);
                 has_polled_source = true;
             } else if this.jobs.len() > 0 {
-                ready!(this.poll_deadlines(cx));
+                let wait = DrainWait::CallsBeforeEnding { has_timed_out: false };
+                ready!(this.input.poll_deadlines(wait, true, Some(this.jobs.len()), cx));
                 this.jobs.clear();
                 this.input.on_end();
             } else if let Some(error) = this.error.take() {

@@ -1,21 +1,20 @@
-//! Decides how long a step keeps waiting after its input has ended or failed (B9, L9). The logic is pure: callers pass
-//! the time in.
+//! Decides how long a step keeps waiting after its input has ended (B9). The logic is pure: callers pass the time in.
 //!
 //! When its input ends, a step finishes the items that it has, however long that takes. It cancels its calls only if it
 //! finishes nothing for `drain_timeout`, so that a hung call cannot keep the program from exiting. A job, meaning a
-//! pipeline whose input has a known length, gets more time. The archive has no such timeout, and a step with slots has
-//! the timeout only in a pipeline that ends in `handle`.
+//! pipeline whose input has a known length, gets more time. The archive and `try_for_each_chunk` have no such timeout,
+//! and an earlier step has it only if an ending of the library follows, which can report what is left.
 
 use tokio::time::{Duration, Instant};
 
 use crate::config::timing::{MAX_WAIT_REPORT_GAP, UNSETTLED_LIMIT};
 
-/// The reason why a step is still waiting after its own input, or an upstream step's input, has ended or failed.
+/// The reason why a step is still waiting after its own input, or an upstream step's input, has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DrainWait {
-    /// A step upstream of `handle` is waiting for its calls or retries. `has_timed_out` is `true` if the last failure
+    /// A step before the ending is waiting for its calls or retries. `has_timed_out` is `true` if the last failure
     /// was a timeout.
-    CallsBeforeHandle { has_timed_out: bool },
+    CallsBeforeEnding { has_timed_out: bool },
     /// `handle` is waiting for its calls. `has_more` is `true` if further items may be waiting for a call, in `handle`
     /// or in an upstream step.
     HandleCalls { has_more: bool },
@@ -36,9 +35,6 @@ pub(crate) enum DrainWait {
     /// `process` or `process_chunks` is waiting for its calls. `is_bounded` is `true` if the subscription is a bounded
     /// read.
     Batches { is_bounded: bool },
-    /// `process` or `process_chunks` is waiting for its calls after an error. `can_settle` is `false` if the
-    /// subscription has ended, for example because of that error.
-    BatchesAfterError { can_settle: bool },
 }
 
 /// The properties of a step that determine its drain timeout.
@@ -52,7 +48,7 @@ pub(crate) struct DrainPolicy {
 }
 
 impl DrainPolicy {
-    /// Returns how long a step whose input has ended or failed may make no progress before it cancels its calls, or
+    /// Returns how long a step whose input has ended may make no progress before it cancels its calls, or
     /// `None` if it waits indefinitely. `wait` says what the step is waiting for. A wait for another step of this
     /// library has no timeout, because that step enforces its own.
     ///
@@ -63,14 +59,14 @@ impl DrainPolicy {
         match wait {
             // This job has no call timeout, so its calls may be slow. If a slow call were cancelled, every restart
             // would stop at the same call.
-            DrainWait::CallsBeforeHandle { .. } | DrainWait::HandleCalls { has_more: true }
+            DrainWait::CallsBeforeEnding { .. } | DrainWait::HandleCalls { has_more: true }
                 if self.has_known_length && self.call_timeout.is_none() =>
             {
                 Some(base_timeout.max(UNSETTLED_LIMIT))
             }
             // The program has requested a number of items, and must get them even after an outage. The exception is
             // calls that keep timing out, unless `max_attempts` limits their retries.
-            DrainWait::CallsBeforeHandle { has_timed_out }
+            DrainWait::CallsBeforeEnding { has_timed_out }
                 if self.has_known_length && (has_max_attempts || !has_timed_out) =>
             {
                 None
@@ -78,7 +74,7 @@ impl DrainPolicy {
             DrainWait::OverloadedSink if self.has_known_length => None,
             // A bounded read or an input of known length waits for its calls indefinitely.
             DrainWait::Batches { is_bounded } if is_bounded || self.has_known_length => None,
-            DrainWait::CallsBeforeHandle { .. }
+            DrainWait::CallsBeforeEnding { .. }
             | DrainWait::Batches { .. }
             | DrainWait::HandleCalls { .. }
             | DrainWait::HandleRetries
@@ -86,8 +82,6 @@ impl DrainPolicy {
             | DrainWait::PausedShard => Some(base_timeout),
             DrainWait::FullDownstreamStep | DrainWait::BusyUpstreamStep => None,
             DrainWait::Combinator => Some(base_timeout.max(UNSETTLED_LIMIT)),
-            DrainWait::BatchesAfterError { can_settle: true } => Some(drain),
-            DrainWait::BatchesAfterError { can_settle: false } => Some(Duration::ZERO),
         }
     }
 }
@@ -124,7 +118,7 @@ impl NoProgressTimer {
     }
 }
 
-/// The state of the one-time warning that `handle` is still running long after its input has ended.
+/// The state of the one-time warning that an ending is still running long after its input has ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SlowDrainWarning {
     /// No warning is pending, because the step has not seen its input end.
@@ -135,7 +129,7 @@ pub(crate) enum SlowDrainWarning {
 }
 
 impl SlowDrainWarning {
-    /// Cancels a pending warning that `handle` is slow to finish after the end of its input, because the input is open.
+    /// Cancels a pending warning, because the input is open.
     /// An input can be open again after it has ended, as when the first stream of a `chain` ends.
     #[inline]
     pub(crate) fn reset(&mut self) {
@@ -144,8 +138,7 @@ impl SlowDrainWarning {
         }
     }
 
-    /// Returns `true` exactly once, when it is time to warn that `handle` is still running long after its input has
-    /// ended. The first call starts the timer, and the warning is due `drain` later.
+    /// Returns `true` exactly once, when it is time to warn. The first call starts the timer, and the warning is due `drain` later.
     pub(super) fn take_if_due(&mut self, drain: Duration, now: Instant) -> bool {
         match *self {
             Self::Inactive => *self = Self::PendingSince(now),
@@ -166,7 +159,7 @@ mod tests {
     // B9
     #[test]
     fn the_limit_is_the_drain_unless_a_setting_or_another_step_explains_the_wait() {
-        const CALLS: DrainWait = DrainWait::CallsBeforeHandle { has_timed_out: false };
+        const CALLS: DrainWait = DrainWait::CallsBeforeEnding { has_timed_out: false };
         // Whether the input has a length; the timeout and the limit, in seconds.
         let table = [
             (CALLS, false, None, Some(20)),
@@ -189,8 +182,6 @@ mod tests {
             (DrainWait::Batches { is_bounded: false }, false, Some(60), Some(60)),
             (DrainWait::Batches { is_bounded: false }, true, None, None),
             (DrainWait::Batches { is_bounded: true }, false, None, None),
-            (DrainWait::BatchesAfterError { can_settle: true }, true, None, Some(20)),
-            (DrainWait::BatchesAfterError { can_settle: false }, false, None, Some(0)),
         ];
         for row @ (awaited, has_known_length, timeout, limit) in table {
             let rule = DrainPolicy { has_known_length, call_timeout: timeout.map(Duration::from_secs) };
@@ -214,7 +205,7 @@ mod tests {
         for row @ (has_known_length, has_timed_out, has_max_attempts, is_owed) in table {
             let rule = DrainPolicy { has_known_length, call_timeout: Some(Duration::from_secs(5)) };
             let limit = rule.progress_timeout(
-                DrainWait::CallsBeforeHandle { has_timed_out },
+                DrainWait::CallsBeforeEnding { has_timed_out },
                 Duration::from_secs(20),
                 has_max_attempts,
             );

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     delivery::{record::Delivery, shard_handle::ShardHandle},
     engine::state::{
-        context::SubscriptionContext,
+        context::{SubscriptionContext, pipeline_state::EndingNeeds},
         lifecycle::{CloseCause, input_end::InputEndGuard},
         progress::stage::StepId,
         waiting_shards::ShardWait,
@@ -38,22 +38,23 @@ pub(crate) type DeliveryPoll<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
 
 /// The input side of a step. The step owns its source, and polls it through this type.
 pub(crate) struct StepInput {
-    pub(crate) role: StepRole,
+    role: StepRole,
     pub(crate) drain_policy: DrainPolicy,
     id: StepId,
-    /// Whether the step ends the pipeline, and returns the outcome of a job among its sources (B6).
-    reports_outcome: bool,
+    /// Set if the step ends the pipeline, and returns the outcome of its sources (B6, B9).
+    ending: Option<EndingNeeds>,
     hold_back: HoldBack,
     sources: Vec<SourceSubscription>,
     /// Whether the input may be a channel that is still open, into which the program could feed further subscriptions.
     pub(crate) may_be_channel: bool,
     pub(crate) has_ended: bool,
+    failed_at: Option<Instant>,
     /// The maximum number of items that may still arrive, based on the input's size hint.
     max_remaining: usize,
     /// The waker that is registered to be woken when any source closes.
     close_waker: Option<Waker>,
     pub(crate) no_progress: NoProgressTimer,
-    pub(crate) slow_drain: SlowDrainWarning,
+    slow_drain: SlowDrainWarning,
     timer: Timer,
 }
 
@@ -64,11 +65,12 @@ impl StepInput {
             role,
             drain_policy: DrainPolicy::default(),
             id: StepId::unique(),
-            reports_outcome: role == StepRole::Handle,
+            ending: None,
             hold_back: HoldBack::default(),
             sources: Vec::new(),
             may_be_channel: true,
             has_ended: false,
+            failed_at: None,
             max_remaining: usize::MAX,
             close_waker: None,
             no_progress: NoProgressTimer::default(),
@@ -77,10 +79,19 @@ impl StepInput {
         }
     }
 
-    /// Declares that the step ends the pipeline, and returns the result of
-    /// [`poll_job_outcome`](Self::poll_job_outcome). A bounded read then ends its stream without that error.
-    pub(crate) fn reporting_outcome(self) -> Self {
-        Self { reports_outcome: true, ..self }
+    /// Creates the input of a step that ends the pipeline, and returns the result of
+    /// [`poll_outcome`](Self::poll_outcome). A bounded read then ends its stream without that error.
+    pub(crate) fn for_ending(needs: EndingNeeds) -> Self {
+        Self { ending: Some(needs), ..Self::new(StepRole::Ending) }
+    }
+
+    #[inline]
+    pub(crate) fn is_ending(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    fn closes_sources(&self) -> bool {
+        self.ending.is_some_and(|needs| needs.closes_sources)
     }
 
     /// Takes the input out of a pipeline that is about to be dropped.
@@ -90,9 +101,10 @@ impl StepInput {
 
     /// Sets the maximum number of items that the input will yield, which is the upper bound of its `size_hint`, or
     /// `None` if unknown.
-    pub(crate) fn set_length(&mut self, length: Option<usize>) {
+    pub(crate) fn with_length(mut self, length: Option<usize>) -> Self {
         self.drain_policy.has_known_length = length.is_some();
         self.max_remaining = length.unwrap_or(usize::MAX);
+        self
     }
 
     pub(crate) fn stopped_shards(&self) -> &StoppedShards {
@@ -124,15 +136,25 @@ impl StepInput {
         polled
     }
 
-    /// Records that an item from `shard` has arrived. This counts as progress, and adds the shard's subscription to the
-    /// sources if it is new.
+    /// Records that an item from `shard` has arrived, which counts as progress.
     #[inline]
     pub(crate) fn on_item(&mut self, shard: &ShardHandle) {
         self.no_progress.reset();
-        self.max_remaining = self.max_remaining.saturating_sub(1);
+        self.count_items(shard, 1);
+    }
+
+    /// Counts items from `shard`, and adds the shard's subscription to the sources if it is new.
+    #[inline]
+    pub(crate) fn count_items(&mut self, shard: &ShardHandle, count: usize) {
+        self.max_remaining = self.max_remaining.saturating_sub(count);
         if !self.sources.iter().rev().any(|source| Arc::ptr_eq(&source.context, &shard.state.context)) {
             self.add_source(&shard.state.context, false);
         }
+    }
+
+    /// Records that the input has yielded an error, which starts the [deadline](Self::poll_deadlines) of the calls.
+    pub(crate) fn on_error(&mut self) {
+        self.failed_at.get_or_insert_with(Instant::now);
     }
 
     pub(crate) fn on_end(&mut self) {
@@ -208,35 +230,11 @@ impl StepInput {
         self.contexts().flat_map(|context| context.pipeline.waiting_shards.waiting_for_chunk(chunk_len, now)).collect()
     }
 
-    /// Returns how long `process_chunks` waits for its calls after its input has ended, or after an input error if
-    /// `has_failed` is set. Returns `None` if the step sets no timeout.
-    pub(crate) fn final_chunks_timeout(&self, has_failed: bool) -> Option<Duration> {
-        let drain = self.contexts().map(|context| context.settings.drain_timeout).max()?;
-        if has_failed {
-            let can_settle = self.contexts().any(|context| context.lifecycle.can_settle());
-            return self.drain_policy.progress_timeout(DrainWait::BatchesAfterError { can_settle }, drain, false);
-        }
-        let is_requested = self.contexts().any(|context| context.lifecycle.close_request().is_some());
-        let is_running = self.contexts().any(|context| context.lifecycle.is_running());
-        // A requested close enforces its own deadline.
-        if is_requested && !is_running {
-            return None;
-        }
-        let is_bounded = self.contexts().any(|context| context.settings.stop_at.is_some());
-        self.drain_policy.progress_timeout(DrainWait::Batches { is_bounded }, drain, false)
-    }
-
     /// Closes the subscriptions behind a channel after the input has yielded an error. Otherwise the task that feeds
     /// the channel would outlive the step, until its next item.
     pub(crate) fn close_behind_channel(&self) {
         for source in self.sources.iter().filter(|source| !source.is_polled && source.context.lifecycle.is_running()) {
             source.context.close_because(&CloseCause::InputFailed);
-        }
-    }
-
-    pub(crate) fn warn_of_cancelled_calls(&self) {
-        if let Some(source) = self.sources.last() {
-            source.context.warn_of_cancelled_calls();
         }
     }
 
@@ -260,22 +258,15 @@ impl StepInput {
     #[cold]
     fn add_source(&mut self, context: &Arc<SubscriptionContext>, is_polled: bool) {
         // A sink may outlive any number of subscriptions, so remove closed subscriptions from the list, unless
-        // the step has to report their failure. Only `handle` keeps all, because it needs their close reports.
-        if self.role == StepRole::Handle {
-            context.pipeline.ends_in_handle.store(true, Relaxed);
-        } else {
-            self.sources.retain(|SourceSubscription { context, reporting, .. }| {
-                !context.lifecycle.is_over() || reporting.is_some() && context.job_outcome().is_err()
+        // the step has to report their failure. A step that closes them needs all their reports.
+        if !self.closes_sources() {
+            self.sources.retain(|source| {
+                !source.context.lifecycle.is_over() || self.ending.is_some() && source.outcome().is_err()
             });
         }
-        if self.role == StepRole::ProcessChunks {
-            context.pipeline.ends_in_process_chunks.store(true, Relaxed);
-        }
-        if self.role == StepRole::Worker && self.reports_outcome {
-            context.pipeline.ends_in_process.store(true, Relaxed);
-        }
         let mut source = SourceSubscription::new(context, is_polled);
-        if self.reports_outcome {
+        if let Some(needs) = self.ending {
+            context.pipeline.add_ending(needs);
             source.reporting = Some(context.job.add_reporting_step());
             context.job.is_counted.fetch_or(self.drain_policy.has_known_length, Relaxed);
         }
@@ -287,19 +278,34 @@ impl StepInput {
         self.sources.iter().map(|source| &*source.context)
     }
 
-    /// Returns the running subscriptions that `handle` will close once this step has ended (B9).
-    fn contexts_feeding_handle(&self) -> impl Iterator<Item = &SubscriptionContext> {
-        let feeds_handle = |source: &&SourceSubscription| {
-            if self.role == StepRole::Handle { source.context.lifecycle.is_running() } else { source.feeds_handle() }
+    /// Returns the subscriptions for whose items the step has a progress timeout (B9).
+    fn timed_contexts(&self) -> impl Iterator<Item = &SubscriptionContext> {
+        let is_timed = |source: &&SourceSubscription| {
+            let lifecycle = &source.context.lifecycle;
+            // A requested close enforces its own deadline, and a step that closes its sources ends with them.
+            self.ending.map_or_else(
+                || source.feeds_ending(),
+                |needs| lifecycle.is_running() || !needs.closes_sources && lifecycle.close_request().is_none(),
+            )
         };
-        self.sources.iter().filter(feeds_handle).map(|source| &*source.context)
+        self.sources.iter().filter(is_timed).map(|source| &*source.context)
     }
 
-    /// Returns `true` if the input has not ended, a subscription still feeds `handle` through this step, and no
-    /// upstream step has announced an end for that subscription.
+    /// Returns `true` unless the input has ended, or an earlier step has announced the end of each running subscription.
     #[inline]
-    pub(crate) fn is_open(&self) -> bool {
-        !self.has_ended && self.contexts_feeding_handle().any(|context| !context.pipeline.input_end.is_announced())
+    fn is_open(&self) -> bool {
+        let mut running = self.sources.iter().filter(|source| source.context.lifecycle.is_running()).peekable();
+        // A channel may bring further subscriptions, unless the step ends with those that it knows.
+        let has_ended = |source: &SourceSubscription| {
+            source.context.pipeline.input_end.is_announced() && (source.is_polled || self.closes_sources())
+        };
+        !self.has_ended && (running.peek().is_none() || !running.all(has_ended))
+    }
+
+    /// Returns what a step that writes batches or chunks waits for: its own calls if it `is_busy`, or else its input.
+    pub(crate) fn wait_for_batches(&self, is_busy: bool) -> DrainWait {
+        let is_bounded = self.contexts().any(|context| context.settings.stop_at.is_some());
+        if is_busy { DrainWait::Batches { is_bounded } } else { DrainWait::BusyUpstreamStep }
     }
 
     /// Returns `true` if an error has overtaken parts that `split_each` was holding back.
@@ -307,25 +313,25 @@ impl StepInput {
         self.contexts().any(|context| context.pipeline.has_overtaken_parts.load(Relaxed))
     }
 
-    /// Announces to the downstream steps, up to `handle`, that this step's input has ended and that the step still has
+    /// Announces to the downstream steps that this step's input has ended and that the step still has
     /// this many `items`. The downstream steps then start their drain timeouts, although their own input has not ended
     /// yet.
     pub(crate) fn announce_end(&mut self, items: usize) {
-        for source in self.sources.iter_mut().filter(|source| self.role != StepRole::Handle && source.feeds_handle()) {
+        for source in self.sources.iter_mut().filter(|source| self.ending.is_none() && source.feeds_ending()) {
             source.announced_end = Some(InputEndGuard::new(&source.context.pipeline.input_end, items));
         }
     }
 
-    /// Returns `true` if `handle` is currently polling this step, and would therefore see an
+    /// Returns `true` if an ending is currently polling this step, and would therefore see an
     /// [announcement](Self::announce_end) immediately.
-    pub(crate) fn is_polled_by_handle(&self) -> bool {
-        poll_scope::is_polled_by_handle() && self.contexts_feeding_handle().next().is_some()
+    pub(crate) fn is_polled_by_ending(&self) -> bool {
+        poll_scope::is_polled_by_ending() && self.timed_contexts().next().is_some()
     }
 
     /// Logs a warning that the step has nacked `left` items, because an earlier record with the same key cannot be
     /// redelivered after the end of the input.
     pub(crate) fn warn_of_blocked_items(&self, left: usize) {
-        if let Some(context) = self.contexts_feeding_handle().next() {
+        if let Some(context) = self.timed_contexts().next() {
             tracing::warn!(
                 stream = %context.stream, consumer = %context.consumer, left,
                 "items are left behind a failed record of their key: the input has ended, so only the next start can \
@@ -334,38 +340,60 @@ impl StepInput {
         }
     }
 
+    /// Returns `Ready` once the step must cancel its calls and end: the drain of a close has run out, the time after an
+    /// [error](Self::on_error) is up, or it [makes no progress](Self::poll_progress_timeout).
+    pub(crate) fn poll_deadlines(
+        &mut self,
+        wait: DrainWait,
+        has_calls: bool,
+        items: Option<usize>,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        if self.poll_drain_expired(has_calls, cx).is_ready() {
+            return Poll::Ready(());
+        }
+        let Some(failed_at) = self.failed_at else { return self.poll_progress_timeout(wait, items, cx) };
+        // No warning is logged in addition to the error.
+        let Some(drain) = self.contexts().map(|context| context.settings.drain_timeout).max() else {
+            return Poll::Pending;
+        };
+        if !self.contexts().any(|context| context.lifecycle.can_settle()) {
+            return Poll::Ready(());
+        }
+        self.timer.poll(failed_at + drain, cx)
+    }
+
     /// Returns `Ready` once a step whose input is not [open](Self::is_open) has made no progress for the timeout that
     /// its drain policy sets for `wait`.
     ///
-    /// The step must then abandon its `items`, the number of items that it still has. This method logs a warning about
+    /// The step must then abandon its items, whose number it passes if it knows it. This method logs a warning about
     /// them (B9).
     pub(crate) fn poll_progress_timeout(
         &mut self,
         mut wait: DrainWait,
-        items: usize,
+        items: Option<usize>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        // If no running subscription feeds `handle`, then either no `handle` is waiting for this step, or a close has
-        // started, which enforces its own deadline.
-        let Some(drain) = self.contexts_feeding_handle().map(|context| context.settings.drain_timeout).max() else {
+        if self.is_open() {
+            self.slow_drain.reset();
+            return Poll::Pending;
+        }
+        let Some(drain) = self.timed_contexts().map(|context| context.settings.drain_timeout).max() else {
             return Poll::Pending;
         };
-        self.announce_end(items);
-        let polls = self
-            .contexts_feeding_handle()
-            .map(|context| context.pipeline.input_end.busy_polls())
-            .fold(0, usize::wrapping_add);
+        self.announce_end(items.unwrap_or(0));
+        let polls =
+            self.timed_contexts().map(|context| context.pipeline.input_end.busy_polls()).fold(0, usize::wrapping_add);
         let is_unwatched = mem::replace(&mut self.no_progress.busy_polls, polls) == polls;
         // No upstream step has been polled with items since the last check, so no upstream timeout is running and
-        // `handle` must end the wait.
-        if wait == DrainWait::BusyUpstreamStep && is_unwatched && self.role == StepRole::Handle {
+        // the ending must end the wait.
+        if wait == DrainWait::BusyUpstreamStep && is_unwatched && self.is_ending() {
             wait = DrainWait::Combinator;
         }
-        let has_max_attempts =
-            self.contexts_feeding_handle().all(|context| context.settings.retries.max_attempts.is_some());
+        let has_max_attempts = self.timed_contexts().all(|context| context.settings.retries.max_attempts.is_some());
         let limit = self.drain_policy.progress_timeout(wait, drain, has_max_attempts);
         while let Some(at) = self.no_progress.check(limit, Instant::now()) {
-            if self.role == StepRole::Handle && self.slow_drain.take_if_due(drain, Instant::now()) {
+            if self.is_ending() && self.slow_drain.take_if_due(drain, Instant::now()) {
                 self.warn_of_slow_drain(items, drain);
             }
             ready!(self.timer.poll(at, cx));
@@ -374,7 +402,8 @@ impl StepInput {
         // The warning also counts the items of upstream steps, which are abandoned too. Withdraw this step's items from
         // the announced total, so that they are counted only once.
         self.announce_end(0);
-        if let Some((context, left)) = self.remaining_items(items) {
+        if let Some((context, upstream)) = self.upstream_items() {
+            let left = items.map(|items| items + upstream);
             tracing::warn!(
                 stream = %context.stream, consumer = %context.consumer, left, waited = ?limit.unwrap_or(drain),
                 "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
@@ -385,27 +414,26 @@ impl StepInput {
         Poll::Ready(())
     }
 
-    /// Logs a warning that `handle` is still finishing its items although its input ended `drain` ago. `items` is the
-    /// number of items in this step.
-    fn warn_of_slow_drain(&self, items: usize, drain: Duration) {
-        let Some((context, left)) = self.remaining_items(items) else { return };
+    /// Logs a warning that the pipeline is still finishing its items although its input ended `drain` ago. `items` is
+    /// the number of items in this step.
+    fn warn_of_slow_drain(&self, items: Option<usize>, drain: Duration) {
+        let Some((context, upstream)) = self.upstream_items() else { return };
         // An input that has reached its known length was not ended by a request to stop, so it needs no warning.
-        let is_complete = self.drain_policy.has_known_length && self.max_remaining <= left - items;
-        if !is_complete {
+        let is_complete = self.drain_policy.has_known_length && self.max_remaining <= upstream;
+        if !is_complete && context.lifecycle.is_running() {
+            let left = items.map(|items| items + upstream);
             tracing::warn!(
                 stream = %context.stream, consumer = %context.consumer, left, waited = ?drain,
-                "`handle` is still finishing its items: a step such as `take_until` has ended the input, which sets \
-                 no deadline. If the program is to stop within `drain_timeout`, use `close_on` instead"
+                "the pipeline is still finishing its items: a step such as `take_until` has ended the input, which \
+                 sets no deadline. If the program is to stop within `drain_timeout`, use `close_on` instead"
             );
         }
     }
 
-    /// Returns the subscription with the most unfinished items, and their count: this step's `items` plus the items
-    /// that upstream steps have announced. Returns `None` if no subscription feeds `handle`.
-    fn remaining_items(&self, items: usize) -> Option<(&SubscriptionContext, usize)> {
-        self.contexts_feeding_handle()
-            .map(|context| (context, items + context.pipeline.input_end.pending_items()))
-            .max_by_key(|(_, left)| *left)
+    /// Returns the subscription of which the upstream steps have announced the most items, and their number.
+    fn upstream_items(&self) -> Option<(&SubscriptionContext, usize)> {
+        let counts = self.timed_contexts().map(|context| (context, context.pipeline.input_end.pending_items()));
+        counts.max_by_key(|(_, items)| *items)
     }
 
     /// Returns `true` if the drain of a requested close has timed out, no delivery can be settled any more, and no
@@ -455,7 +483,7 @@ impl StepInput {
             let mut requests = self.contexts().filter_map(|context| context.lifecycle.close_request());
             return if requests.any(|request| request.is_signal) { Poll::Ready(()) } else { Poll::Pending };
         }
-        self.warn_of_cancelled_calls();
+        self.sources.last().inspect(|source| source.context.warn_of_cancelled_calls());
         Poll::Ready(())
     }
 
@@ -478,14 +506,16 @@ impl StepInput {
         }
     }
 
-    /// Closes the subscriptions before `handle` drops its pipeline.
+    /// Prepares the drop of an ending's pipeline, and closes the subscriptions if the ending does so.
     pub(crate) fn abandon(&mut self) {
         // A panic may have kept the last poll from collecting the subscriptions that it discovered.
         self.add_discovered_sources();
         self.on_end();
         self.set_saturated(false);
         self.hold_back.release();
-        self.close(&CloseCause::HandleEnded);
+        if self.closes_sources() {
+            self.close(&CloseCause::HandleEnded);
+        }
     }
 
     fn close(&self, cause: &CloseCause) {
@@ -503,7 +533,7 @@ impl StepInput {
     /// subscription without an end keeps its input open. Other jobs are left to finish.
     pub(crate) fn poll_failed_job_beside_service(&mut self, cx: &mut Context<'_>) -> bool {
         let is_service = |context: &SubscriptionContext| context.lifecycle.is_running() && !context.is_job();
-        self.reports_outcome
+        self.is_ending()
             && self.contexts().any(is_service)
             && self.sources.iter_mut().any(|source| {
                 !source.context.lifecycle.is_running()
@@ -523,21 +553,18 @@ impl StepInput {
         result
     }
 
-    /// Waits until the jobs among the sources have finished closing, and returns the first failure among them. Call
-    /// this after dropping the source: a subscription that still runs then was only lent to the step, and is ignored.
-    pub(crate) fn poll_job_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
+    /// Waits until the sources have closed, and returns the first failure among them. Call this after dropping the
+    /// source: a subscription that still runs then was only lent to the step, and is ignored.
+    pub(crate) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
+        let closes_sources = self.closes_sources();
         for source in &mut self.sources {
             if source.context.lifecycle.is_running() {
                 source.context.job.is_counted.store(false, Relaxed);
-            } else if source.context.is_job() {
+            // The program may settle what it has kept only after the step has returned.
+            } else if closes_sources || source.context.is_job() || !source.awaits_program() {
                 ready!(source.poll_closed(cx));
             }
         }
-        Poll::Ready(self.contexts().try_for_each(SubscriptionContext::job_outcome))
-    }
-
-    /// Waits until all subscriptions have closed, and returns the first failure among them, if any. Used by `handle`.
-    pub(crate) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
-        self.poll_sources_closed(cx).map(|()| self.sources.iter().try_for_each(SourceSubscription::outcome))
+        Poll::Ready(self.sources.iter().try_for_each(SourceSubscription::outcome))
     }
 }

@@ -73,26 +73,21 @@ struct ScopeLists {
 pub(crate) enum StepRole {
     /// The step only collects items, and leaves discovering the subscriptions to downstream steps.
     Collector,
-    /// The step fills chunks, and discovers the subscriptions only to detect when a shard is waiting for a chunk.
-    ChunkFiller,
-    /// The step discovers the subscriptions because it has work to cancel or to announce.
+    /// The step discovers the subscriptions, because it has work to cancel or to announce, or a chunk to flush.
     Worker,
-    /// The step is `try_for_each_chunk`. If a combinator drops a subscription, the subscription still drains for this
-    /// step's calls.
-    ForEachChunk,
-    /// The step is `process_chunks`, which also settles the records.
-    ProcessChunks,
-    /// The step is `handle`, which also closes the subscriptions.
-    Handle,
+    /// The step is the last one, but cannot return an error. If a combinator drops a subscription, the subscription
+    /// still drains for this step's calls.
+    Last,
+    /// The step is the last one, and returns the outcome of its subscriptions. So the earlier steps may give up on
+    /// their items.
+    Ending,
 }
 
-/// Identifies the innermost step that is polling its source, and the last (most downstream) step in the same chain of
-/// polls.
+/// Identifies the innermost step that is polling its source, and the last step of its pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PollingStep {
     step: StepId,
     last_step: StepId,
-    is_for_handle: bool,
     last_role: StepRole,
 }
 
@@ -111,12 +106,9 @@ impl<F: FnMut()> Drop for RestoreOnDrop<F> {
 #[inline]
 pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     let outer = POLLING_STEP.get();
-    // A stream of chunks never ends a pipeline, so it must not hide a step that does, as in a job that it polls.
-    let last = outer.filter(|later| later.last_role != StepRole::ChunkFiller);
-    let last_step = last.map_or(step, |later| later.last_step);
-    let is_for_handle = role == StepRole::Handle || is_polled_by_handle();
-    let last_role = last.map_or(role, |later| later.last_role);
-    POLLING_STEP.set(Some(PollingStep { step, last_step, is_for_handle, last_role }));
+    let own = PollingStep { step, last_step: step, last_role: role };
+    POLLING_STEP
+        .set(Some(outer.filter(|_| role == StepRole::Worker).map_or(own, |later| PollingStep { step, ..later })));
     RestoreOnDrop(move || POLLING_STEP.set(outer))
 }
 
@@ -180,21 +172,15 @@ impl StepRegistration {
     pub(crate) fn register(&mut self, context: &Arc<SubscriptionContext>) {
         if let Some(poller) = POLLING_STEP.get().filter(|poller| self.0 != Some(*poller)) {
             self.0 = Some(poller);
-            context.pipeline.ends_in_handle.fetch_or(poller.is_for_handle, Relaxed);
-            context.pipeline.ends_in_process_chunks.fetch_or(poller.last_role == StepRole::ProcessChunks, Relaxed);
             SCOPE_LISTS.with_borrow_mut(|lists| lists.discovered.push((poller.step, Arc::clone(context))));
         }
     }
 
-    /// Returns `true` if the `handle`, `process_chunks` or `try_for_each_chunk` that reads this subscription is
-    /// currently polling its input. The subscription checks this when it is dropped: if a combinator drops it during
-    /// such a poll, it closes with a drain, because the step keeps working on its deliveries.
-    pub(crate) fn is_polled_by_terminal_step(&self) -> bool {
+    /// Returns `true` if the last step of this subscription's pipeline is currently polling its input.
+    pub(crate) fn is_polled_by_last_step(&self) -> bool {
         let pollers = self.0.zip(POLLING_STEP.get());
-        pollers.is_some_and(|(known, poller)| {
-            let is_for_chunks = matches!(poller.last_role, StepRole::ForEachChunk | StepRole::ProcessChunks);
-            (poller.is_for_handle || is_for_chunks) && poller.last_step == known.last_step
-        })
+        pollers
+            .is_some_and(|(known, poller)| poller.last_role != StepRole::Worker && poller.last_step == known.last_step)
     }
 }
 
@@ -218,8 +204,8 @@ pub(super) fn take_discovered(step: StepId) -> Vec<Arc<SubscriptionContext>> {
 }
 
 #[inline]
-pub(super) fn is_polled_by_handle() -> bool {
-    POLLING_STEP.get().is_some_and(|poller| poller.is_for_handle)
+pub(super) fn is_polled_by_ending() -> bool {
+    POLLING_STEP.get().is_some_and(|poller| poller.last_role == StepRole::Ending)
 }
 
 /// Returns `true` if a downstream step is full.

@@ -2,7 +2,7 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -12,7 +12,7 @@ use futures::{
     task::AtomicWaker,
 };
 
-use super::{buffered::OpenReadGuard, watched_calls::WatchedChunkCall};
+use super::{buffered::OpenReadGuard, poll_scope, watched_calls::WatchedChunkCall};
 use crate::{
     engine::state::{
         context::SubscriptionContext,
@@ -74,9 +74,16 @@ impl SourceSubscription {
         listener.register(cx.waker());
     }
 
-    /// Returns `true` if the subscription is running, and the step lies between the subscription and a `handle`.
-    pub(super) fn feeds_handle(&self) -> bool {
-        self.is_polled && self.context.lifecycle.is_running() && self.context.pipeline.ends_in_handle.load(Relaxed)
+    /// Returns `true` if the subscription is running, and the step lies between the subscription and an ending.
+    pub(super) fn feeds_ending(&self) -> bool {
+        // An ending registers only after its first poll, in which the input may already end.
+        let has_ending = self.context.job.has_reporting_step() || poll_scope::is_polled_by_ending();
+        self.is_polled && self.context.lifecycle.is_running() && has_ending
+    }
+
+    /// Returns `true` if the subscription drains for deliveries that the program still holds.
+    pub(super) fn awaits_program(&self) -> bool {
+        self.context.lifecycle.can_settle() && self.context.pipeline.holds_deliveries()
     }
 
     /// Returns the close report, or `None` until `poll_closed` has returned `Ready`.
@@ -113,15 +120,13 @@ impl SourceSubscription {
     }
 
     /// Returns an error if the subscription failed, if a checkpoint may not have been stored, or if a job has
-    /// failed. `handle` returns this result to the user once the subscription has closed.
+    /// failed. An ending returns this result once the subscription has closed.
     pub(super) fn outcome(&self) -> Result<(), KinesisError> {
-        if let Some(error) = self.context.fatal_error.get() {
-            return Err(error.clone());
-        }
-        let Some(report) = self.report() else { return Ok(()) };
         // The next run repeats unsaved records, but does not report a loss again.
-        let outcome = self.context.job_outcome();
-        if let Some(shard) = report.unsaved.first()
+        let fatal_error = || self.context.fatal_error.get().cloned();
+        let outcome = self.context.job_outcome().and_then(|()| fatal_error().map_or(Ok(()), Err));
+        if let Some(report) = self.context.lifecycle.report()
+            && let Some(shard) = report.unsaved.first()
             && matches!(outcome, Ok(()) | Err(KinesisError::Incomplete { .. }))
         {
             let source = StoreError::new("the checkpoint may not be stored, so the next start may repeat records");

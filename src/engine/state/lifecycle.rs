@@ -54,8 +54,8 @@ pub(crate) enum CloseCause {
     InputFailed,
     /// `handle` has finished, for example because its input ended.
     HandleEnded,
-    /// A combinator such as `chain` dropped the subscription while `handle`, `process_chunks` or `try_for_each_chunk`
-    /// was polling it. The combinator may continue with another subscription.
+    /// A combinator such as `chain` dropped the subscription while the last step of its pipeline was polling it. The
+    /// combinator may continue with another subscription.
     InputMovedOn,
     /// The subscription was dropped in any other way, leaving `unsettled` records unsettled. There is no drain.
     Dropped { unsettled: usize },

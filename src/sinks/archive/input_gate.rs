@@ -11,7 +11,7 @@ use futures::Stream;
 
 use crate::delivery::{
     Delivery,
-    step::{BufferedDelivery, DeliveryPoll, FlowControlHold, MAX_WAITING_ITEMS, StepInput, StepRole},
+    step::{BufferedDelivery, DeliveryPoll, EndingNeeds, FlowControlHold, MAX_WAITING_ITEMS, StepInput},
 };
 
 /// Polls the archive's source, and buffers the items that the archive cannot accept yet. Drop the gate before its
@@ -28,8 +28,8 @@ pub(crate) struct SinkInputGate<T> {
 impl<T> SinkInputGate<T> {
     /// Creates the gate for a source that yields at most `max_items`, if that is known.
     pub(crate) fn new(max_items: Option<usize>) -> Self {
-        let mut input = StepInput::new(StepRole::Worker).reporting_outcome();
-        input.set_length(max_items);
+        let input = StepInput::for_ending(EndingNeeds { stops_probes: true, ..EndingNeeds::default() });
+        let input = input.with_length(max_items);
         Self { waiting: BTreeMap::new(), received_while_full: 0, input }
     }
 

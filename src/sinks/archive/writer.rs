@@ -132,7 +132,7 @@ impl Archive {
             let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
             ready(item.map_err(|failure| error = Some(failure)).ok().map(Ok))
         });
-        let mut input = {
+        let (mut input, result) = {
             let mut items = pin!(Resequence::new(items, true));
             let gate = Mutex::new(SinkInputGate::new(max_items));
             let queued = QueuedCommits::default();
@@ -163,12 +163,13 @@ impl Archive {
             let result = committed_or_overdue.await;
             let mut input = lock(&gate).input.take();
             lock(&new_source).take().inspect(|shard| input.on_item(shard));
-            input.end_with(result)?;
-            input
+            input.abandon();
+            (input, result)
         };
-        input.end_with(error.map_or(Ok(()), Err))?;
         // The item stream has been dropped at this point, so a bounded read that the user cut short has ended.
-        Ok(poll_fn(|cx| input.poll_job_outcome(cx)).await?)
+        let outcome = poll_fn(|cx| input.poll_outcome(cx)).await;
+        input.end_with(result.map_err(E::from).and(error.map_or(Ok(()), Err)))?;
+        Ok(outcome?)
     }
 
     /// Fails if `resume` was called with two different streams, because an archive holds only one stream.

@@ -190,7 +190,7 @@ impl<D: SinkDatabase> DatabaseSink<D> {
         select! {
             biased;
             reason = setup_failure => Err(KinesisError::invalid("sink", reason.to_string()).into()),
-            written = write_all(items, &self.sink_handle, (self.batch_size, self.connections), transact) => written,
+            written = write_all(items, &self.sink_handle, (self.batch_size, self.connections), self.timeout, transact) => written,
         }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, Stream};
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::{
     recovery::{
@@ -290,11 +290,12 @@ impl WriteLoopState {
 }
 
 /// Writes the items until their stream ends, calling `transact` for each batch. Batches are limited to `batch_size`
-/// items, and up to `max_shards` shards are written concurrently.
+/// items, and up to `max_shards` shards are written concurrently. `transact` limits the user's function to `timeout`.
 pub(crate) async fn write_all<T, E, Fut>(
     items: impl Stream<Item = Result<Delivery<T>, E>> + Send,
     sink_handle: &BuiltInSink,
     (batch_size, max_shards): (usize, usize),
+    timeout: Duration,
     mut transact: impl FnMut(BatchWrite<T>) -> Fut + Send,
 ) -> Result<(), E>
 where
@@ -322,7 +323,7 @@ where
         };
         transaction.map(call_result).right_future()
     };
-    let written = items.batches(batch_size)?.process_for_builtin_sink(limits, handler).await;
+    let written = items.batches(batch_size)?.process_for_builtin_sink(limits, timeout, handler).await;
     let fatal_error = lock(state).fatal_error.take();
     fatal_error.map_or(written, |error| Err(error.into()))
 }

@@ -1,5 +1,7 @@
 //! The endings give the same error the same meaning, and no default timeout fails a slow call (A8, A14, B9).
 
+mod table;
+
 use std::{cell::Cell, convert::Infallible, error::Error, future::pending, sync::Arc};
 
 use futures::{FutureExt, StreamExt, TryStreamExt};

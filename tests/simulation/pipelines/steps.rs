@@ -157,6 +157,12 @@ impl Transactions {
         Self { table: table.clone(), sink: DatabaseSink::new(table.clone()) }
     }
 
+    /// A sink with a transaction for each item.
+    pub(super) fn one_by_one() -> Self {
+        let table = Sink::default();
+        Self { sink: DatabaseSink::new(table.clone()).batch_size(1).unwrap(), table }
+    }
+
     pub(crate) fn resumes(&self, stream: KinesisStream) -> KinesisStream {
         self.sink.resume(stream)
     }

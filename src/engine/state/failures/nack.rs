@@ -9,8 +9,8 @@
 //! **A rejected record is treated like a record that has exhausted its attempts,** even if attempts are unlimited.
 //!
 //! **With `resume_from`, a dead letter is written even while its shard drains.** The next owner starts after the sink's
-//! position, which may already have passed the record. The same applies under `handle`, which guarantees that its dead
-//! letters are written.
+//! position, which may already have passed the record. The same applies under an ending of the library, which
+//! guarantees that its dead letters are written.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Signals to `handle` that a combinator such as `take_until` has ended the input of an upstream step (B9).
+//! Signals to the later steps that a combinator such as `take_until` has ended the input of an earlier step (B9).
 //!
 //! A side channel is needed because the end of a stream follows its last item, so it never reaches a step that hangs
 //! and takes no more items.
@@ -46,8 +46,7 @@ pub(crate) struct InputEndGuard {
 }
 
 impl InputEndGuard {
-    /// Announces that a step's input has ended, and that the step still holds `items` items. `handle` watches these
-    /// counters, because the end of the stream would not reach it while it hangs and takes no items.
+    /// Announces that a step's input has ended, and that the step still holds `items` items.
     pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
         end.ended_steps.fetch_add(1, Relaxed);
         end.pending_items.fetch_add(items, Relaxed);

@@ -6,7 +6,10 @@ use std::{
 };
 
 use crate::{
-    engine::state::{context::SubscriptionContext, shard::inner::Shard},
+    engine::state::{
+        context::{SubscriptionContext, pipeline_state::InFlight},
+        shard::inner::Shard,
+    },
     types::id::ShardId,
     util::mutex::lock,
 };
@@ -35,6 +38,12 @@ impl RecordTotals {
             self.has_success |= inner.counts.successes > 0;
             self.set_aside += inner.counts.dead_letters;
         });
+    }
+}
+
+impl InFlight for Shards {
+    fn in_flight_count(&self) -> usize {
+        self.all().iter().map(|shard| shard.in_flight_count()).sum()
     }
 }
 
