@@ -90,8 +90,10 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// # Errors
     ///
-    /// - The first error of the stream that the library does not handle itself, even with
-    ///   [`yield_handled_errors`](crate::KinesisStream::yield_handled_errors). Without
+    /// The error has the type of the stream's errors, such as `anyhow::Error`.
+    ///
+    /// - The first error of the stream. A [`KinesisError`] that the library
+    ///   [handles itself](crate::KinesisStream::yield_handled_errors) is passed over, unless you convert it. Without
     ///   [dead letters](crate::KinesisStream::dead_letter), a record that is rejected or exhausts its attempts causes
     ///   such an error. That record is delivered again after a restart.
     /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
@@ -113,11 +115,11 @@ pub trait DeliveryStreamExt<T, E>: Stream<Item = Result<Delivery<T>, E>> + Sized
     ///
     /// If a panic propagates, including a panic from an upstream step, the future nacks the unfinished items, closes
     /// the subscriptions as it does when the stream ends, and then panics too.
-    fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, F, impl Future<Output = Called<T, ()>>>
+    fn handle<F, X, Kind>(self, n: usize, f: F) -> Handle<Self, T, E, F, impl Future<Output = Called<T, ()>>>
     where
         F: AsyncFn(&Delivery<T>) -> Result<(), X> + Clone,
         X: FunctionError<Kind>,
-        E: Into<KinesisError>,
+        E: From<KinesisError> + 'static,
     {
         let input = StepInput::for_ending(EndingNeeds { closes_sources: true, ..EndingNeeds::default() });
         let calls = retrying_calls(input.with_length(self.size_hint().1), n, f);

@@ -7,6 +7,7 @@
 //! are finished.
 
 use std::{
+    any::Any,
     fmt,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
@@ -32,14 +33,14 @@ use crate::{
 /// the function's futures are.
 #[must_use = "futures do nothing unless polled"]
 #[pin_project]
-pub struct Handle<S, T, F, Fut> {
+pub struct Handle<S, T, E, F, Fut> {
     /// The source and the running calls. `None` once the future is only waiting for the subscriptions to close.
     #[pin]
     pipeline: Option<HandlePipeline<S, T, F, Fut>>,
     /// Takes over the pipeline's `StepInput` when the pipeline is dropped.
     input: StepInput,
     /// The first error of the source that the library does not handle.
-    error: Option<KinesisError>,
+    error: Option<E>,
     panic: Option<PanicPayload>,
 }
 
@@ -53,7 +54,7 @@ struct HandlePipeline<S, T, F, Fut> {
     _shield_end: ShieldEnd,
 }
 
-impl<S, T, F, Fut> Handle<S, T, F, Fut> {
+impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
         Self {
             pipeline: Some(HandlePipeline { calls, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }),
@@ -178,27 +179,27 @@ impl<S, T, F, Fut> Handle<S, T, F, Fut> {
 impl<S, T, E, F, Fut> HandlePipeline<S, T, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
-    E: Into<KinesisError>,
+    E: From<KinesisError> + 'static,
     F: Clone,
     Fut: Future<Output = Called<T, ()>>,
 {
     /// Drives the calls, and acknowledges each delivery whose call succeeds. Returns `Ready` once the source has ended
     /// and all calls are done. Stores the first unhandled error of the source in `first_error`.
-    fn poll_run(self: Pin<&mut Self>, first_error: &mut Option<KinesisError>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_run(self: Pin<&mut Self>, first_error: &mut Option<E>, cx: &mut Context<'_>) -> Poll<()> {
         let mut this = self.project();
         loop {
             let poll_source = |cx: &mut Context<'_>| {
                 Poll::Ready(match ready!(this.source.as_mut().poll_next(cx)) {
                     Some(Ok(delivery)) => Some(Ok(delivery)),
                     // Boxed, because an error is three times the size of a delivery, and each item is moved often.
-                    Some(Err(error)) => Some(Err(Box::new(error.into()))),
+                    Some(Err(error)) => Some(Err(Box::new(error))),
                     None => None,
                 })
             };
             match ready!(this.calls.poll_next(poll_source, |delivery, ()| delivery.ack(), cx)) {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
-                    if !error.is_handled() {
+                    if !(&*error as &dyn Any).downcast_ref().is_some_and(KinesisError::is_handled) {
                         first_error.get_or_insert(*error);
                         // Yield, because the source may be some other stream that returns errors forever.
                         cx.waker().wake_by_ref();
@@ -211,14 +212,14 @@ where
     }
 }
 
-impl<S, T, E, F, Fut> Future for Handle<S, T, F, Fut>
+impl<S, T, E, F, Fut> Future for Handle<S, T, E, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
-    E: Into<KinesisError>,
+    E: From<KinesisError> + 'static,
     F: Clone,
     Fut: Future<Output = Called<T, ()>>,
 {
-    type Output = Result<(), KinesisError>;
+    type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
@@ -242,11 +243,11 @@ where
         if let Some(panic) = this.panic.take() {
             resume_unwind(panic);
         }
-        Poll::Ready(this.input.end_with(this.error.take().map_or(Ok(()), Err)).and(outcome))
+        Poll::Ready(this.input.end_with(this.error.take().map_or(Ok(()), Err)).and(outcome.map_err(E::from)))
     }
 }
 
-impl<S: fmt::Debug, T, F, Fut> fmt::Debug for Handle<S, T, F, Fut> {
+impl<S: fmt::Debug, T, E, F, Fut> fmt::Debug for Handle<S, T, E, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handle")
             .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))

@@ -7,10 +7,11 @@ use std::{cell::Cell, convert::Infallible, error::Error, future::pending, sync::
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
 
-use super::steps::{Item, Items, items, to_end};
+use super::steps::{Item, Items, Transactions, items, to_end};
 use crate::{
-    Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisStream, TryChunkStreamExt,
+    Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::model::harness::{Harness, horizon, millis, seconds, works},
+    sinks::database::recovery::DatabaseFailure,
 };
 
 async fn backlog(harness: &Harness, stream: KinesisStream) -> Items {
@@ -51,6 +52,36 @@ async fn a_wrapped_handler_error_has_the_same_meaning_in_every_ending() {
         let letters = dead_letters(&harness);
         let letters: Vec<_> = letters.iter().map(|letter| (letter.is_rejected(), letter.reason())).collect();
         assert_eq!(letters, [(true, "the write failed: rejected: malformed")], "{ending}");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_database_sink_waits_for_as_long_as_its_timeout_after_take_until() {
+    let (harness, table) = (Harness::new(&["a"]), Transactions::default());
+    let sink = table.sink.clone().timeout(seconds(60)).unwrap();
+    let rows = backlog(&harness, sink.resume(horizon())).await.take_until(sleep(seconds(1)));
+    let written = sink.write(rows, async |pending, rows| {
+        sleep(seconds(40)).await;
+        pending.rows = rows.iter().map(|row| row.payload().clone()).collect();
+        Ok::<_, DatabaseFailure>(())
+    });
+    to_end(written).await.unwrap();
+    assert_eq!(table.rows().len(), 400);
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn handle_returns_the_type_of_error_that_its_input_has() {
+    for is_own in [true, false] {
+        let harness = Harness::new(&["a"]);
+        let rows = backlog(&harness, horizon().stop_at_tip()).await.take(10).map(|row| {
+            let row = row?;
+            if is_own && row.payload() == "a7" { Err(std::fmt::Error.into()) } else { anyhow::Ok(row) }
+        });
+        let error = to_end(rows.handle(8, async |_| Ok::<_, Infallible>(()))).await.unwrap_err();
+        let is_incomplete = matches!(error.downcast_ref(), Some(KinesisError::Incomplete { .. }));
+        assert_eq!((error.is::<std::fmt::Error>(), is_incomplete), (is_own, !is_own), "{error}");
     }
 }
 
