@@ -7,7 +7,7 @@
 //! (A5).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     task::{Context, Poll},
 };
 
@@ -89,7 +89,9 @@ pub(super) struct RetryQueue<T> {
     waiting: BTreeMap<(Instant, u64), QueuedRetry<T>>,
     last_seq: u64,
     /// The retries that the last recheck found to be unwanted. [`pop_due`](Self::pop_due) nacks them one by one.
-    cancelled: Vec<QueuedRetry<T>>,
+    cancelled: VecDeque<QueuedRetry<T>>,
+    /// The retries that only wait to be admitted as a probe.
+    awaiting_probe: Vec<(Instant, u64)>,
     /// When to next check for shards that are paused or leaving.
     recheck_at: Option<Instant>,
     is_source_open: bool,
@@ -101,8 +103,17 @@ pub(super) struct RetryQueue<T> {
 
 impl<T> RetryQueue<T> {
     pub(super) fn new() -> Self {
-        let (waiting, cancelled, timer) = (BTreeMap::new(), Vec::new(), Timer::default());
-        Self { waiting, last_seq: 0, cancelled, recheck_at: None, is_source_open: true, is_failing: false, timer }
+        let (waiting, cancelled, timer) = (BTreeMap::new(), VecDeque::new(), Timer::default());
+        Self {
+            waiting,
+            last_seq: 0,
+            cancelled,
+            awaiting_probe: Vec::new(),
+            recheck_at: None,
+            is_source_open: true,
+            is_failing: false,
+            timer,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -131,6 +142,12 @@ impl<T> RetryQueue<T> {
 
     pub(super) fn on_success(&mut self) {
         self.is_failing = false;
+        for key in std::mem::take(&mut self.awaiting_probe) {
+            if let Some(retry) = self.waiting.remove(&key) {
+                self.last_seq += 1;
+                self.waiting.insert((Instant::now(), self.last_seq), retry);
+            }
+        }
     }
 
     /// Schedules an immediate recheck of the shards when the source first ends, because the usual cause is that its
@@ -152,22 +169,26 @@ impl<T> RetryQueue<T> {
             self.cancelled.extend(unwanted.map(|(_, retry)| retry));
             self.recheck_at = (!self.waiting.is_empty()).then(|| now + ASSIGNMENT_RECHECK_INTERVAL);
         }
-        if let Some(retry) = self.cancelled.pop() {
+        if let Some(retry) = self.cancelled.pop_front() {
             return Some(retry.resolve(false, now));
         }
         loop {
             let first = self.waiting.first_entry().filter(|first| has_slot && first.key().0 <= now)?;
-            let ((_, seq), retry) = first.remove_entry();
-            let can_retry = retry.can_retry();
-            let admission = match retry.held.delivery.as_ref().filter(|_| can_retry) {
-                _ if retry.awaits_check() => Err(now + CHECK_ANSWER_POLL_INTERVAL),
-                Some(delivery) if self.is_failing && !delivery.is_undecided() => delivery.handle().try_admit_retry(now),
-                _ => Ok(()),
-            };
-            match admission {
-                Err(at) => _ = self.waiting.insert((at, seq), retry),
-                Ok(()) => return Some(retry.resolve(can_retry, now)),
+            let (key, mut retry) = first.remove_entry();
+            self.awaiting_probe.retain(|awaiting| *awaiting != key);
+            self.last_seq += 1;
+            if retry.awaits_check() {
+                self.waiting.insert((now + CHECK_ANSWER_POLL_INTERVAL, self.last_seq), retry);
+                continue;
             }
+            retry.held.delivery = retry.held.delivery.take().and_then(Delivery::give_up_if_exhausted);
+            let can_retry = retry.can_retry();
+            let probe = retry.held.delivery.as_ref().filter(|it| can_retry && self.is_failing && !it.is_too_old(now));
+            let Some(Err(at)) = probe.map(|delivery| delivery.handle().try_admit_retry(now)) else {
+                return Some(retry.resolve(can_retry, now));
+            };
+            self.awaiting_probe.push((at, self.last_seq));
+            self.waiting.insert((at, self.last_seq), retry);
         }
     }
 

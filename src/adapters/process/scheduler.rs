@@ -191,7 +191,8 @@ where
         if !self.has_free_slot() && !sub_batches.is_leaving() {
             return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now });
         }
-        if sub_batches.is_searching_for_poison()
+        if sub_batches.refused_for(now).is_none()
+            && sub_batches.is_searching_for_poison()
             && let Err(until) = self.halving_throttle.admit(now)
         {
             return self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
@@ -230,8 +231,10 @@ where
     /// refusing for a long time may be retried first, so that new batches cannot starve it.
     pub(super) fn finish_call(&mut self, shard: usize, sub_batches: SubBatches<T>, has_succeeded: bool, now: Instant) {
         self.retries.on_call_result(has_succeeded, now);
-        if has_succeeded {
+        if has_succeeded || sub_batches.has_rejected() {
             self.halving_throttle = HalvingThrottle::default();
+        }
+        if has_succeeded {
             // Paced batches already take turns, and an early retry would cost a batch its place.
             if self.capacity.pacer.items_per_turn().is_none()
                 && let Some((other, mut refused)) = self.refused.pop_early_retry(now)
