@@ -12,6 +12,7 @@
 // - `concurrent` runs a future for each delivery, and `calls` builds `handle` and `map_retrying` on top of it.
 // - `batches` collects deliveries into batches, and `process` calls a handler for each batch. `chunks` collects items
 //   of any type.
+// - `ending` is the future of every step that ends a pipeline.
 // - `overload_queue` holds the items that an overloaded sink has refused in `calls` or `process`, and decides which
 //   item is retried next.
 // - `split` turns a delivery into zero or more deliveries, and `fold` turns many deliveries into a single value.
@@ -27,6 +28,7 @@ mod closable;
 pub(super) mod concurrent;
 mod delivery_fn;
 pub(crate) mod delivery_stream_ext;
+pub(crate) mod ending;
 pub(crate) mod fold;
 #[cfg(feature = "glue")]
 pub(crate) mod glue_schemas;

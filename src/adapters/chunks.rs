@@ -26,7 +26,7 @@ use pin_project::pin_project;
 
 use self::{
     buffer::ChunkBuffer,
-    for_each::{ChunkCalls, ForEachChunk, TryForEachChunk},
+    for_each::{ForEachChunk, TryForEachChunk},
     open_chunk::OpenChunk,
 };
 use crate::{
@@ -205,9 +205,10 @@ impl<S, T> ChunksTimeout<S, T> {
     where
         F: FnMut(Vec<T>) -> Fut,
         Fut: Future<Output = ()>,
+        S: Stream<Item = T>,
     {
         let buffer = ChunkBuffer::new(StepInput::new(StepRole::Last), self.chunk, None, self.ended);
-        ForEachChunk { calls: ChunkCalls::new(self.source, buffer), f }
+        ForEachChunk::new(self.source, buffer, f)
     }
 }
 
@@ -357,7 +358,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         E: From<KinesisError>,
     {
         let (source, buffer) = self.into_buffer(EndingNeeds::default());
-        TryForEachChunk { calls: ChunkCalls::new(source, buffer), f, result: None }
+        TryForEachChunk::new(source, buffer, f)
     }
 
     /// Splits the adapter into its source and a buffer with the items collected so far, for a step that makes a call

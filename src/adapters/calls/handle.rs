@@ -9,7 +9,7 @@
 use std::{
     any::Any,
     fmt,
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    ops::DerefMut,
     pin::Pin,
     task::{Context, Poll, ready},
     time::Duration,
@@ -17,15 +17,14 @@ use std::{
 
 use futures::Stream;
 use pin_project::pin_project;
-use tokio::time::Instant;
 
 use super::{Called, RetryingCalls, call_tasks::CallSpawner};
 use crate::{
-    adapters::concurrent::key_order::QueueBy,
-    delivery::{
-        Delivery,
-        step::{PanicPayload, ShieldEnd, ShieldStart, StepInput, StepRole},
+    adapters::{
+        concurrent::key_order::QueueBy,
+        ending::{Calls, Ending},
     },
+    delivery::{Delivery, step::StepInput},
     error::KinesisError,
 };
 
@@ -33,35 +32,21 @@ use crate::{
 /// the function's futures are.
 #[must_use = "futures do nothing unless polled"]
 #[pin_project]
-pub struct Handle<S, T, E, F, Fut> {
-    /// The source and the running calls. `None` once the future is only waiting for the subscriptions to close.
-    #[pin]
-    pipeline: Option<HandlePipeline<S, T, F, Fut>>,
-    /// Takes over the pipeline's `StepInput` when the pipeline is dropped.
-    input: StepInput,
-    /// The first error of the source that the library does not handle.
-    error: Option<E>,
-    panic: Option<PanicPayload>,
-}
+pub struct Handle<S, T, E, F, Fut>(#[pin] Ending<HandleCalls<S, T, E, F, Fut>, E>);
 
 #[pin_project]
-struct HandlePipeline<S, T, F, Fut> {
-    _shield_start: ShieldStart,
+struct HandleCalls<S, T, E, F, Fut> {
     // Declared first so that it is dropped first: the effect of a nack depends on whether the source is still alive.
     calls: RetryingCalls<T, F, Fut>,
     #[pin]
     source: S,
-    _shield_end: ShieldEnd,
+    /// The first error of the source that the library does not handle.
+    error: Option<E>,
 }
 
 impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     pub(in crate::adapters) fn new(source: S, calls: RetryingCalls<T, F, Fut>) -> Self {
-        Self {
-            pipeline: Some(HandlePipeline { calls, source, _shield_start: ShieldStart, _shield_end: ShieldEnd }),
-            input: StepInput::new(StepRole::Worker),
-            error: None,
-            panic: None,
-        }
+        Self(Ending::new(HandleCalls { calls, source, error: None }))
     }
 
     /// Processes items with the same partition key one at a time, in order.
@@ -83,7 +68,7 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     /// }
     /// ```
     pub fn in_key_order(mut self) -> Self {
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = &mut self.0.calls {
             pipeline.calls.executor.dispatcher.keys.queue_by = QueueBy::PartitionKey;
         }
         self
@@ -104,7 +89,7 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     /// }
     /// ```
     pub fn max_waiting(mut self, max: usize) -> Self {
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = &mut self.0.calls {
             pipeline.calls.executor.dispatcher.keys.max_waiting = max.max(1);
         }
         self
@@ -127,7 +112,7 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = &mut self.0.calls {
             pipeline.calls.set_timeout(timeout);
         }
         self
@@ -169,46 +154,42 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     where
         Fut: Future<Output: Send> + Send + 'static,
     {
-        if let Some(pipeline) = &mut self.pipeline {
+        if let Some(pipeline) = &mut self.0.calls {
             pipeline.calls.starter.spawner = Some(CallSpawner::new());
         }
         self
     }
 }
 
-impl<S, T, E, F, Fut> HandlePipeline<S, T, F, Fut>
+impl<S, T, E, F, Fut> Calls<E> for HandleCalls<S, T, E, F, Fut>
 where
     S: Stream<Item = Result<Delivery<T>, E>>,
-    E: From<KinesisError> + 'static,
+    E: 'static,
     F: Clone,
     Fut: Future<Output = Called<T, ()>>,
 {
-    /// Drives the calls, and acknowledges each delivery whose call succeeds. Returns `Ready` once the source has ended
-    /// and all calls are done. Stores the first unhandled error of the source in `first_error`.
-    fn poll_run(self: Pin<&mut Self>, first_error: &mut Option<E>, cx: &mut Context<'_>) -> Poll<()> {
+    fn input(self: Pin<&mut Self>) -> impl DerefMut<Target = StepInput> {
+        &mut self.project().calls.executor.input
+    }
+
+    fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
         let mut this = self.project();
-        loop {
-            let poll_source = |cx: &mut Context<'_>| {
-                Poll::Ready(match ready!(this.source.as_mut().poll_next(cx)) {
-                    Some(Ok(delivery)) => Some(Ok(delivery)),
-                    // Boxed, because an error is three times the size of a delivery, and each item is moved often.
-                    Some(Err(error)) => Some(Err(Box::new(error))),
-                    None => None,
-                })
-            };
-            match ready!(this.calls.poll_next(poll_source, |delivery, ()| delivery.ack(), cx)) {
-                Some(Ok(())) => {}
-                Some(Err(error)) => {
-                    if !(&*error as &dyn Any).downcast_ref().is_some_and(KinesisError::is_handled) {
-                        first_error.get_or_insert(*error);
-                        // Yield, because the source may be some other stream that returns errors forever.
-                        cx.waker().wake_by_ref();
-                        return Poll::Pending;
-                    }
-                }
-                None => return Poll::Ready(()),
+        // Boxed, because an error is three times the size of a delivery, and each item is moved often.
+        let mut poll_source = |cx: &mut Context<'_>| this.source.as_mut().poll_next(cx).map_err(Box::new);
+        while let Poll::Ready(next) = this.calls.poll_next(&mut poll_source, |delivery, ()| delivery.ack(), cx) {
+            let Some(result) = next else { return Poll::Ready(this.error.take().map_or(Ok(()), Err)) };
+            if let Err(error) = result
+                && !(&*error as &dyn Any).downcast_ref().is_some_and(KinesisError::is_handled)
+            {
+                this.error.get_or_insert(*error);
+                // Yield, because the source may be some other stream that returns errors forever.
+                cx.waker().wake_by_ref();
+                break;
             }
         }
+        // The calls that still run once all subscriptions have closed have outlasted the drain.
+        ready!(this.calls.executor.input.poll_closed(this.error.is_some(), cx));
+        Poll::Ready(this.error.take().map_or(Ok(()), Err))
     }
 }
 
@@ -222,39 +203,16 @@ where
     type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut this = self.project();
-        if let Some(mut pipeline) = this.pipeline.as_mut().as_pin_mut() {
-            let started_at = Instant::now();
-            let polled = catch_unwind(AssertUnwindSafe(|| pipeline.as_mut().poll_run(this.error, cx)));
-            let input = &mut pipeline.project().calls.executor.input;
-            input.record_busy_since(started_at);
-            match polled {
-                Ok(Poll::Ready(())) => {}
-                // Once all subscriptions have closed, continue below and cancel the calls that have outlasted the
-                // drain.
-                Ok(Poll::Pending) => ready!(input.poll_closed(this.error.is_some(), cx)),
-                Err(panic) => *this.panic = Some(panic),
-            }
-            input.abandon();
-            *this.input = input.take();
-            this.pipeline.set(None);
-        }
-        let outcome = ready!(this.input.poll_outcome(cx));
-        if let Some(panic) = this.panic.take() {
-            resume_unwind(panic);
-        }
-        Poll::Ready(this.input.end_with(this.error.take().map_or(Ok(()), Err)).and(outcome.map_err(E::from)))
+        self.project().0.poll(cx)
     }
 }
 
 impl<S: fmt::Debug, T, E, F, Fut> fmt::Debug for Handle<S, T, E, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pipeline = self.0.calls.as_ref();
         f.debug_struct("Handle")
-            .field("source", &self.pipeline.as_ref().map(|pipeline| &pipeline.source))
-            .field(
-                "running",
-                &self.pipeline.as_ref().map_or(0, |pipeline| pipeline.calls.executor.dispatcher.running_count()),
-            )
+            .field("source", &pipeline.map(|pipeline| &pipeline.source))
+            .field("running", &pipeline.map_or(0, |pipeline| pipeline.calls.executor.dispatcher.running_count()))
             .finish_non_exhaustive()
     }
 }

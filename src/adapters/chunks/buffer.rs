@@ -1,6 +1,6 @@
 //! Queues the chunks that are waiting for a call, and keeps polling the source while a call runs (B15).
 //!
-//! The items can be of any type, so the buffer cannot nack them. Instead it drops them inside [`cancel_calls`], where
+//! The items can be of any type, so the buffer cannot nack them. Instead they are dropped inside [`cancel_calls`], where
 //! dropping a delivery never acknowledges it.
 
 use std::{
@@ -70,10 +70,10 @@ impl<T, E> ChunkBuffer<T, E> {
     /// Moves ready items from the source into the buffer, until `next_ready_item` returns `None`. Returns `Pending`
     /// only to yield to other tasks, not when the source has no item ready.
     #[inline]
-    pub(in crate::adapters) fn poll_fill<S: Stream>(
+    pub(in crate::adapters) fn poll_fill<S: Stream<Item = Result<T, E>>>(
         &mut self,
-        mut source: Pin<&mut Option<S>>,
-        as_result: impl Fn(S::Item, &mut StepInput) -> Result<T, E>,
+        mut source: Pin<&mut S>,
+        on_item: impl Fn(&T, &mut StepInput),
         yield_point: &mut YieldPoint,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
@@ -82,7 +82,9 @@ impl<T, E> ChunkBuffer<T, E> {
         loop {
             ready!(yield_point.poll_proceed(cx));
             let Some(item) = self.next_ready_item(source.as_mut(), cx) else { break };
-            let item = as_result(item, &mut self.input);
+            if let Ok(item) = &item {
+                on_item(item, &mut self.input);
+            }
             self.accept(item);
         }
         self.open_chunk.apply_flush_requests(requests);
@@ -146,31 +148,15 @@ impl<T, E> ChunkBuffer<T, E> {
         Err(error)
     }
 
-    /// Drops the source, runs `drop_call` to cancel the running call, and drops the waiting items. No record is
-    /// acknowledged by this.
-    pub(in crate::adapters) fn cancel<S>(&mut self, mut source: Pin<&mut Option<S>>, drop_call: impl FnOnce()) {
-        cancel_calls(|| {
-            // Close the subscription first, so that a panic does not use an attempt of the waiting records.
-            source.set(None);
-            drop_call();
-            self.full_chunks.clear();
-            self.open_chunk.take();
-            self.failure = None;
-        });
-        self.set_busy(false);
-        self.input.watch_chunk_call(None);
-    }
-
     /// Polls the source once, and asks it to hold back if a full chunk is waiting or an error has occurred. Returns
     /// `None` if no item is ready, the source has ended, or the source should not be polled at the moment.
     #[inline]
-    fn next_ready_item<S: Stream>(&mut self, source: Pin<&mut Option<S>>, cx: &mut Context<'_>) -> Option<S::Item> {
+    fn next_ready_item<S: Stream>(&mut self, source: Pin<&mut S>, cx: &mut Context<'_>) -> Option<S::Item> {
         let has_failed = self.has_failed();
         let holds_back = !self.full_chunks.is_empty() || has_failed;
         if self.input.has_ended || holds_back && !self.should_drive_upstream() {
             return None;
         }
-        let source = source.as_pin_mut()?;
         let mut poll = |source: Pin<&mut S>| self.input.poll(holds_back, cx, |cx| source.poll_next(cx));
         // After an error, poll inside `cancel_calls`. The pipeline is ending, so a record that a further upstream
         // lookup drops with `?` must neither use an attempt nor be left to an `ack_on_drop` around this step.

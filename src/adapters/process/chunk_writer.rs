@@ -233,15 +233,6 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
         }
     }
 
-    /// Cancels the running call, and nacks all rows without using an attempt.
-    pub(super) fn cancel(&mut self) {
-        self.state = WriterState::Idle;
-        self.parked.clear();
-        self.lone_rows = ItemQueue::default();
-        self.retries.clear();
-        self.gate.clear();
-    }
-
     /// Ends a chunk's turn, and keeps the chunk for another one at `until`.
     fn park(&mut self, mut chunk: Chunk<T>, until: Instant, now: Instant) -> WriterState<T, Fut> {
         self.turns.on_turn_ended(chunk.progress.turn_since.take().unwrap_or(now), self.last_failure, now);

@@ -5,16 +5,15 @@
 
 use std::{
     fmt,
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    ops::DerefMut,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    thread,
     time::Duration,
 };
 
 use futures::Stream;
-use pin_project::{pin_project, pinned_drop};
+use pin_project::pin_project;
 use tokio::time::Instant;
 
 use super::{
@@ -26,6 +25,7 @@ use crate::{
     adapters::{
         batches::batch::Batch,
         chunks::{TryChunksTimeout, buffer::ChunkBuffer},
+        ending::{Calls, Ending},
     },
     config::timing::MAX_CHUNK_PROBE_RECORDS,
     delivery::{
@@ -131,26 +131,24 @@ where
         let needs =
             EndingNeeds { closes_sources: false, stops_probes: true, max_probe_records: MAX_CHUNK_PROBE_RECORDS };
         let (source, buffer) = self.into_buffer(needs);
-        ProcessChunks {
-            source: Some(source),
-            writer: ChunkWriter::new(Handler::new(handler, interpret), &buffer),
-            buffer,
-            result: None,
-            timer: Timer::default(),
-        }
+        let writer = ChunkWriter::new(Handler::new(handler, interpret), &buffer);
+        ProcessChunks(Ending::new(ChunkHandlerCalls { source, writer, buffer, timer: Timer::default() }))
     }
 }
 
 /// The future returned by [`process_chunks`](TryChunksTimeout::process_chunks). It is `Send` if the source, the handler
 /// and its futures are.
 #[must_use = "futures do nothing unless you `.await` or poll them"]
-#[pin_project(PinnedDrop, project = PinnedProcessChunks)]
-pub struct ProcessChunks<S, T, E, F, Fut: Future> {
+#[pin_project]
+pub struct ProcessChunks<S, T, E, F, Fut: Future>(#[pin] Ending<ChunkHandlerCalls<S, T, E, F, Fut>, E>);
+
+#[pin_project(project = PinnedProcessChunks)]
+struct ChunkHandlerCalls<S, T, E, F, Fut: Future> {
+    // Declared first so that it is dropped first. Once the subscription is gone, a panic uses no attempt of the rows.
     #[pin]
-    source: Option<S>,
-    buffer: ChunkBuffer<Delivery<T>, E>,
+    source: S,
     writer: ChunkWriter<T, F, Fut>,
-    result: Option<thread::Result<Result<(), E>>>,
+    buffer: ChunkBuffer<Delivery<T>, E>,
     timer: Timer,
 }
 
@@ -176,31 +174,30 @@ impl<S, T, E, F, Fut: Future> ProcessChunks<S, T, E, F, Fut> {
     /// }
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.writer.handler.timeout = Some(timeout);
-        self.buffer.input.drain_policy.call_timeout = Some(timeout);
+        if let Some(ChunkHandlerCalls { writer, buffer, .. }) = &mut self.0.calls {
+            writer.handler.timeout = Some(timeout);
+            buffer.input.drain_policy.call_timeout = Some(timeout);
+        }
         self
     }
 }
 
-#[pinned_drop]
-impl<S, T, E, F, Fut: Future> PinnedDrop for ProcessChunks<S, T, E, F, Fut> {
-    fn drop(self: Pin<&mut Self>) {
-        self.project().cancel();
+impl<S, T, E, F, Fut> Calls<E> for ChunkHandlerCalls<S, T, E, F, Fut>
+where
+    S: Stream<Item = Result<Delivery<T>, E>>,
+    F: FnMut(Arc<Batch<T>>) -> Fut,
+    Fut: Future,
+{
+    fn input(self: Pin<&mut Self>) -> impl DerefMut<Target = StepInput> {
+        &mut self.project().buffer.input
     }
-}
 
-impl<S, T, E, F, Fut: Future> PinnedProcessChunks<'_, S, T, E, F, Fut> {
-    /// Drops the source, the running call and the waiting rows, without acknowledging any record.
-    fn cancel(&mut self) {
-        self.buffer.cancel(self.source.as_mut(), || self.writer.cancel());
-        self.buffer.input.set_saturated(false);
+    fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        let mut this = self.project();
+        let polled = this.poll_phases(cx);
+        this.buffer.input.set_saturated(this.writer.is_busy());
+        polled.map(|()| this.buffer.take_failure())
     }
-}
-
-/// Registers the row's subscription with `input`, and returns the item unchanged. If the rows come through a channel,
-/// the input has no other way to discover the subscription.
-fn register_row<T, E>(item: Result<Delivery<T>, E>, input: &mut StepInput) -> Result<Delivery<T>, E> {
-    item.inspect(|row| input.on_item(row.handle()))
 }
 
 impl<S, T, E, F, Fut> PinnedProcessChunks<'_, S, T, E, F, Fut>
@@ -275,6 +272,8 @@ where
         let has_waiting_rows =
             self.writer.has_blocked_rows() || self.writer.has_retries() || self.buffer.has_ready_chunk();
         self.buffer.set_busy(self.writer.has_work() || has_waiting_rows);
+        // If the rows come through a channel, the input has no other way to discover their subscription.
+        let register_row = |row: &Delivery<T>, input: &mut StepInput| input.on_item(row.handle());
         let filled = self.buffer.poll_fill(self.source.as_mut(), register_row, yield_point, cx);
         if self.buffer.has_failed() {
             self.buffer.input.on_error();
@@ -294,30 +293,16 @@ where
     type Output = Result<(), E>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut this = self.project();
-        if this.source.is_some() {
-            let started_at = Instant::now();
-            let polled = catch_unwind(AssertUnwindSafe(|| this.poll_phases(cx)));
-            this.buffer.input.record_busy_since(started_at);
-            if matches!(polled, Ok(Poll::Pending)) {
-                this.buffer.input.set_saturated(this.writer.is_busy());
-                return Poll::Pending;
-            }
-            *this.result = Some(polled.map(|_| this.buffer.take_failure()));
-            this.buffer.input.abandon();
-            this.cancel();
-        }
-        let outcome = ready!(this.buffer.input.poll_outcome(cx));
-        let result = this.result.take().unwrap_or(Ok(Ok(()))).unwrap_or_else(|panic| resume_unwind(panic));
-        Poll::Ready(this.buffer.input.end_with(result).and(outcome.map_err(E::from)))
+        self.project().0.poll(cx)
     }
 }
 
 impl<S: fmt::Debug, T, E, F, Fut: Future> fmt::Debug for ProcessChunks<S, T, E, F, Fut> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let calls = self.0.calls.as_ref();
         f.debug_struct("ProcessChunks")
-            .field("source", &self.source)
-            .field("timeout", &self.writer.handler.timeout)
+            .field("source", &calls.map(|calls| &calls.source))
+            .field("timeout", &calls.and_then(|calls| calls.writer.handler.timeout))
             .finish_non_exhaustive()
     }
 }

@@ -99,15 +99,6 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
             timer: Timer::default(),
         }
     }
-
-    /// Drops the running calls and all waiting batches and parts, which nacks their unsettled records. Called when the
-    /// `process` step ends or is dropped.
-    pub(super) fn cancel(&mut self) {
-        self.running.clear();
-        self.delayed.clear();
-        self.refused.clear();
-        self.retries.clear();
-    }
 }
 
 impl<T, F, Fut> BatchScheduler<T, F, Fut>

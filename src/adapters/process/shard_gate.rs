@@ -167,11 +167,6 @@ impl<T> ShardGate<T> {
         rows.push(row);
     }
 
-    pub(super) fn clear(&mut self) {
-        self.held.clear();
-        self.recheck_at = None;
-    }
-
     /// Decides for the rows of a shard. `must_wait` is true if earlier rows of its generation are waiting.
     fn decide(&self, shard: &ShardHandle, must_wait: bool) -> RowDecision {
         let key = shard.key();

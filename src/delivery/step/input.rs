@@ -94,11 +94,6 @@ impl StepInput {
         self.ending.is_some_and(|needs| needs.closes_sources)
     }
 
-    /// Takes the input out of a pipeline that is about to be dropped.
-    pub(crate) fn take(&mut self) -> Self {
-        mem::replace(self, Self::new(self.role))
-    }
-
     /// Sets the maximum number of items that the input will yield, which is the upper bound of its `size_hint`, or
     /// `None` if unknown.
     pub(crate) fn with_length(mut self, length: Option<usize>) -> Self {
@@ -506,16 +501,20 @@ impl StepInput {
         }
     }
 
-    /// Prepares the drop of an ending's pipeline, and closes the subscriptions if the ending does so.
-    pub(crate) fn abandon(&mut self) {
+    /// Takes the input out of an ending's pipeline that is about to be dropped, and closes the subscriptions if the
+    /// ending does so.
+    pub(crate) fn abandon(&mut self) -> Self {
         // A panic may have kept the last poll from collecting the subscriptions that it discovered.
         self.add_discovered_sources();
         self.on_end();
         self.set_saturated(false);
+        self.keep_reads_open(false);
+        self.watch_chunk_call(None);
         self.hold_back.release();
         if self.closes_sources() {
             self.close(&CloseCause::HandleEnded);
         }
+        mem::replace(self, Self::new(self.role))
     }
 
     fn close(&self, cause: &CloseCause) {

@@ -4,32 +4,33 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::Pin,
+    sync::Mutex,
     task::{Context, Poll, ready},
 };
 
 use futures::Stream;
 
-use crate::delivery::{
-    Delivery,
-    step::{BufferedDelivery, DeliveryPoll, EndingNeeds, FlowControlHold, MAX_WAITING_ITEMS, StepInput},
+use crate::{
+    delivery::{
+        Delivery,
+        step::{BufferedDelivery, DeliveryPoll, FlowControlHold, MAX_WAITING_ITEMS, StepInput},
+    },
+    util::mutex::lock,
 };
 
 /// Polls the archive's source, and buffers the items that the archive cannot accept yet. Drop the gate before its
 /// source.
-pub(crate) struct SinkInputGate<T> {
+pub(crate) struct SinkInputGate<'a, T> {
     /// The buffered items, by shard serial number. No queue is empty. Each item applies backpressure to its shard,
     /// which works even if there is a channel upstream.
     waiting: BTreeMap<usize, VecDeque<(BufferedDelivery<T>, FlowControlHold)>>,
     /// The number of items received since the sink last had capacity.
     received_while_full: usize,
-    pub(crate) input: StepInput,
+    input: &'a Mutex<StepInput>,
 }
 
-impl<T> SinkInputGate<T> {
-    /// Creates the gate for a source that yields at most `max_items`, if that is known.
-    pub(crate) fn new(max_items: Option<usize>) -> Self {
-        let input = StepInput::for_ending(EndingNeeds { stops_probes: true, ..EndingNeeds::default() });
-        let input = input.with_length(max_items);
+impl<'a, T> SinkInputGate<'a, T> {
+    pub(crate) fn new(input: &'a Mutex<StepInput>) -> Self {
         Self { waiting: BTreeMap::new(), received_while_full: 0, input }
     }
 
@@ -57,24 +58,25 @@ impl<T> SinkInputGate<T> {
         if !is_full {
             self.received_while_full = 0;
         }
-        while !self.input.has_ended && self.received_while_full < MAX_WAITING_ITEMS {
-            match ready!(self.input.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
+        let mut input = lock(self.input);
+        while !input.has_ended && self.received_while_full < MAX_WAITING_ITEMS {
+            match ready!(input.poll(is_full, cx, |cx| source.as_mut().poll_next(cx))?) {
                 Some(delivery) if is_full || is_stopped(delivery.handle().key().shard) => {
                     self.received_while_full += usize::from(is_full);
-                    self.enqueue(delivery);
+                    self.enqueue(delivery, &input);
                 }
                 Some(delivery) => return Poll::Ready(Some(Ok(delivery))),
-                None => self.input.on_end(),
+                None => input.on_end(),
             }
         }
         if is_full || !self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(None) }
     }
 
-    fn enqueue(&mut self, delivery: Delivery<T>) {
+    fn enqueue(&mut self, delivery: Delivery<T>, input: &StepInput) {
         let shard = delivery.handle().clone();
         let buffered = BufferedDelivery::new(delivery);
         let mut hold = FlowControlHold::for_work(&shard);
-        hold.stop_shard(&shard, self.input.stopped_shards());
+        hold.stop_shard(&shard, input.stopped_shards());
         self.waiting.entry(shard.key().shard).or_default().push_back((buffered, hold));
     }
 

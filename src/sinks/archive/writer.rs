@@ -2,15 +2,16 @@
 
 use std::{
     fmt,
-    future::{poll_fn, ready},
-    pin::pin,
+    future::ready,
+    ops::DerefMut,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, OnceLock},
-    task::Poll,
+    task::{self, Context, Poll},
 };
 
 use futures::{Stream, StreamExt, stream};
 use object_store::{ObjectStore, path::Path};
-use tokio::time::Instant;
+use pin_project::pin_project;
 
 use super::{
     committer::ArchiveCommitter,
@@ -23,9 +24,16 @@ use super::{
     queued_commits::QueuedCommits,
 };
 use crate::{
-    adapters::{delivery_stream_ext::DeliveryStreamExt, order::Resequence},
+    adapters::{
+        delivery_stream_ext::DeliveryStreamExt,
+        ending::{Calls, Ending},
+        order::Resequence,
+    },
     config::position_sink::{BuiltInSink, PositionSink},
-    delivery::{Delivery, step::ShardHandle},
+    delivery::{
+        Delivery,
+        step::{EndingNeeds, ShardHandle, StepInput},
+    },
     error::{KinesisError, chain::ErrorChain},
     sinks::archive::input_gate::SinkInputGate,
     subscription::descriptor::KinesisStream,
@@ -122,54 +130,45 @@ impl Archive {
         self.check_single_stream()?;
         files.validate(&self.logs.store.to_string())?;
         let memory = ArchiveMemory::new(files.memory_limit(), Arc::clone(&self.sink.memory));
-        let (mut error, mut source) = (None, None);
-        // Passes a shard of each new subscription from `admit` to the gate's `StepInput`. `admit` runs while the gate
-        // is locked for polling, and the resequencer may hold the item itself for a long time.
-        let new_source = Mutex::new(None);
-        let max_items = items.size_hint().1;
-        // End the input at the first error, but keep the subscription alive until the commits are done.
-        let items = items.scan((), |(), item| {
-            let item = item.and_then(|item| Ok(self.admit(item, &mut source, &new_source)?));
-            ready(item.map_err(|failure| error = Some(failure)).ok().map(Ok))
-        });
-        let (mut input, result) = {
+        let input = StepInput::for_ending(EndingNeeds { stops_probes: true, ..EndingNeeds::default() });
+        let input = &Mutex::new(input.with_length(items.size_hint().1));
+        // Passes a shard of each new subscription from `admit` to the input. `admit` runs while the input is locked for
+        // polling, and the resequencer may hold the item itself for a long time.
+        let (new_source, error) = (&Mutex::new(None), &Mutex::new(None));
+        let committer = &ArchiveCommitter::new(&self.logs, &files);
+        let mut commits = Box::pin(async {
+            let mut source = None;
+            // End the input at the first error, but keep the subscription alive until the commits are done.
+            let items = items.scan((), |(), item| {
+                let item = item.and_then(|item| Ok(self.admit(item, &mut source, new_source)?));
+                ready(item.map_err(|failure| *lock(error) = Some(failure)).ok().map(Ok))
+            });
             let mut items = pin!(Resequence::new(items, true));
-            let gate = Mutex::new(SinkInputGate::new(max_items));
+            let mut gate = SinkInputGate::new(input);
             let queued = QueuedCommits::default();
             let items = stream::poll_fn(|cx| {
                 queued.register(cx);
                 let is_full = memory.poll_capacity(cx).is_pending();
-                lock(&gate).poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
+                gate.poll_next(items.as_mut(), is_full, |shard| queued.contains(shard), cx)
             });
             let open = |first: &Delivery<T>| OpenFiles::new(self.logs.folder_naming(first.handle().id()), &memory);
             let folds = items.fold_by_shard(open, |open, item| {
                 open.add(&files, item).map_err(|error| ErrorChain(&*error).to_string())
             });
             let folds = pin!(folds.for_builtin_sink().max_weight(files.max_bytes).max_wait(files.max_wait));
-            let committer = ArchiveCommitter::new(&self.logs, &files);
-            let mut commits = pin!(committer.commit_all(folds, &queued));
-            let committed_or_overdue = poll_fn(|cx| {
-                let poll_started_at = Instant::now();
-                if let Poll::Ready(result) = commits.as_mut().poll(cx) {
-                    return Poll::Ready(result);
-                }
-                let input = &mut lock(&gate).input;
-                if let Some(shard) = lock(&new_source).take() {
-                    input.on_item(&shard);
-                }
-                input.record_busy_since(poll_started_at);
-                input.poll_drain_expired(committer.has_unfinished(), cx).map(Ok)
-            });
-            let result = committed_or_overdue.await;
-            let mut input = lock(&gate).input.take();
-            lock(&new_source).take().inspect(|shard| input.on_item(shard));
-            input.abandon();
-            (input, result)
+            committer.commit_all(folds, &queued).await
+        });
+        let poll = move |cx: &mut Context<'_>| {
+            let polled = commits.as_mut().poll(cx);
+            let mut input = lock(input);
+            lock(new_source).take().inspect(|shard| input.on_item(shard));
+            match polled {
+                Poll::Ready(result) => result?,
+                Poll::Pending => task::ready!(input.poll_drain_expired(committer.has_unfinished(), cx)),
+            }
+            Poll::Ready(lock(error).take().map_or(Ok(()), Err))
         };
-        // The item stream has been dropped at this point, so a bounded read that the user cut short has ended.
-        let outcome = poll_fn(|cx| input.poll_outcome(cx)).await;
-        input.end_with(result.map_err(E::from).and(error.map_or(Ok(()), Err)))?;
-        Ok(outcome?)
+        Ending::new(ArchiveCalls { input, poll }).await
     }
 
     /// Fails if `resume` was called with two different streams, because an archive holds only one stream.
@@ -207,6 +206,23 @@ impl Archive {
         };
         item.nack_unseen();
         Err(KinesisError::invalid("items", problem))
+    }
+}
+
+/// The commits of one `write`. They share the `input` with the gate, which is polled inside of them.
+#[pin_project]
+struct ArchiveCalls<'a, F> {
+    input: &'a Mutex<StepInput>,
+    poll: F,
+}
+
+impl<E, F: FnMut(&mut Context<'_>) -> Poll<Result<(), E>>> Calls<E> for ArchiveCalls<'_, F> {
+    fn input(self: Pin<&mut Self>) -> impl DerefMut<Target = StepInput> {
+        lock(self.input)
+    }
+
+    fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
+        (self.project().poll)(cx)
     }
 }
 
