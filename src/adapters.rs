@@ -13,8 +13,7 @@
 // - `batches` collects deliveries into batches, and `process` calls a handler for each batch. `chunks` collects items
 //   of any type.
 // - `ending` is the future of every step that ends a pipeline.
-// - `overload_queue` holds the items that an overloaded sink has refused in `calls` or `process`, and decides which
-//   item is retried next.
+// - `wait_queue` holds whatever waits for another call, and `retries` builds on it for the items that have failed.
 // - `split` turns a delivery into zero or more deliveries, and `fold` turns many deliveries into a single value.
 // - `order` restores the order of a shard, and `delivery_fn` boxes the user's key and weight functions.
 // - `glue_schemas` caches the lookups in the Glue Schema Registry.
@@ -33,9 +32,10 @@ pub(crate) mod fold;
 #[cfg(feature = "glue")]
 pub(crate) mod glue_schemas;
 pub(crate) mod order;
-mod overload_queue;
 pub(crate) mod process;
+mod retries;
 pub(crate) mod split;
+mod wait_queue;
 
 pub use self::{
     calls::{handle::Handle, map_retrying::MapRetrying},

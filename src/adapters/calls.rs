@@ -1,7 +1,7 @@
 //! Calls a user function for each delivery, and retries the calls that fail (A14).
 //!
 //! [`RetryingCalls`] runs the calls in a [`KeyedExecutor`], classifies their errors with [`handler_error`], and keeps
-//! failed deliveries in a [`retry_queue`]. [`map_retrying`] yields the deliveries whose call succeeded, and [`handle`]
+//! failed deliveries in its [`Retries`]. [`map_retrying`] yields the deliveries whose call succeeded, and [`handle`]
 //! acknowledges them. [`call_tasks`] spawns the calls of a parallel step.
 //!
 //! **The function is cloned for each call, and called as `AsyncFnOnce`.** The future of an `AsyncFn` borrows the
@@ -18,10 +18,10 @@ pub(crate) mod handler_error;
 pub(crate) mod map_retrying;
 mod poll_scheduler;
 mod refused_items;
-mod retry_queue;
 
 use std::{
     future::poll_fn,
+    mem,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
     sync::Arc,
@@ -37,9 +37,11 @@ use self::{
     call_timeout::{CallTimeout, CallTimeoutPool},
     handler_error::{FailureClass, classify_error},
     refused_items::RefusedItems,
-    retry_queue::{DueRetry, QueuedRetry, RetryQueue, should_skip_call},
 };
-use super::concurrent::{KeyedExecutor, RetryBacklog, key_order::QueueBy, waiting::BusyQueue};
+use super::{
+    concurrent::{KeyedExecutor, RetryBacklog, key_order::QueueBy, waiting::BusyQueue},
+    retries::{Retries, should_skip_call},
+};
 use crate::{
     config::redelivery::NackReason,
     delivery::{
@@ -50,6 +52,7 @@ use crate::{
         },
     },
     error::function::FunctionError,
+    util::timer::Timer,
 };
 
 /// Owns a delivery for the duration of a call. Dropping the guard nacks the delivery.
@@ -183,10 +186,13 @@ impl<T, F: Clone, Fut> CallStarter<T, F, Fut> {
 /// The running calls and pending retries of one step. Must be dropped before the step's source.
 pub(super) struct RetryingCalls<T, F, Fut> {
     pub(super) executor: KeyedExecutor<T, RunningCall<Fut>>,
-    retries: RetryQueue<T>,
+    /// The failed deliveries, each of which keeps its key busy.
+    retries: Retries<T, (SavedAttempts, BusyQueue)>,
     refused: RefusedItems<T>,
     starter: CallStarter<T, F, Fut>,
     last_failure_was_timeout: bool,
+    is_source_open: bool,
+    timer: Timer,
 }
 
 /// Creates the [`RetryingCalls`] for a step that runs up to `n` concurrent calls of `f`.
@@ -205,7 +211,7 @@ where
     let executor = KeyedExecutor::new(input, queue_by, n);
     RetryingCalls {
         executor,
-        retries: RetryQueue::new(),
+        retries: Retries::new(),
         refused: RefusedItems::new(),
         starter: CallStarter {
             f,
@@ -216,6 +222,8 @@ where
             step_id: StepId::unique(),
         },
         last_failure_was_timeout: false,
+        is_source_open: true,
+        timer: Timer::default(),
     }
 }
 
@@ -272,8 +280,9 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
                 }
                 Poll::Ready(None) if self.pending_retries() == 0 => return Poll::Ready(None),
                 idle => {
-                    if idle.is_ready() {
-                        self.retries.on_source_end();
+                    // The usual cause is that the subscription is closing.
+                    if idle.is_ready() && mem::take(&mut self.is_source_open) {
+                        self.retries.recheck_now(Instant::now());
                     }
                     if self.pending_retries() == 0 || self.poll_due(cx).is_pending() {
                         let retry_backlog = RetryBacklog {
@@ -299,17 +308,15 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
     /// Returns `Ready` once a failed or refused delivery may be due for another call. The step waits on this when it
     /// has nothing else to do, and then calls `restart_due`.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.retries.is_empty() && self.retries.poll_due(self.executor.dispatcher.has_slot(), cx).is_ready() {
-            return Poll::Ready(());
-        }
-        self.refused.poll_due(cx)
+        let retry_at = self.retries.next_wake(self.executor.dispatcher.has_slot());
+        retry_at.into_iter().chain(self.refused.next_wake()).min().map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 
     /// Records a successful call. If the call was a retry, also restores the delivery's attempt count, so that failures
     /// in this step do not count against later steps, and ends its overload backoff.
     #[inline]
     fn on_success(&mut self, delivery: &mut Delivery<T>, retry_state: Option<Box<StepRetryState>>) {
-        self.retries.on_success();
+        self.retries.on_call_result(true);
         self.refused.on_success();
         let Some(retry_state) = retry_state else { return };
         if let Some(saved_attempts) = retry_state.saved_attempts {
@@ -359,7 +366,10 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         self.last_failure_was_timeout = nack == Nack::TimedOut;
         let saved_attempts = saved_attempts.unwrap_or_else(|| SavedAttempts::save(&mut delivery));
         match delivery.nack_in_place(self.starter.step_id, nack, reason, RetryLocation::CallingStep) {
-            Some((delivery, delay)) => self.retries.add(QueuedRetry::new(delivery, saved_attempts, queue), delay),
+            Some((delivery, delay)) => {
+                self.retries.on_call_result(false);
+                self.retries.add(delivery, (saved_attempts, queue), delay);
+            }
             None => self.executor.release_queue(queue),
         }
     }
@@ -371,13 +381,11 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         let now = Instant::now();
         let mut call = |delivery, retry_state| self.starter.start(delivery, retry_state);
         self.refused.restart_due(&mut self.executor, &mut call);
-        while let Some(due) = self.retries.pop_due(self.executor.dispatcher.has_slot(), now) {
+        while let Some((due, (saved_attempts, queue))) = self.retries.pop(self.executor.dispatcher.has_slot(), now) {
+            let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
             match due {
-                DueRetry::Restart(delivery, saved_attempts, queue) => {
-                    let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
-                    self.executor.dispatcher.retry(delivery, retry_state, queue, &mut call);
-                }
-                DueRetry::Nacked(queue) => self.executor.release_queue(queue),
+                Some(delivery) => self.executor.dispatcher.retry(delivery, retry_state, queue, &mut call),
+                None => self.executor.release_queue(queue),
             }
         }
     }

@@ -1,24 +1,25 @@
 //! Holds the items that an overloaded sink has refused in `handle` or `map_retrying`. Each item keeps its slot and its
 //! key during the backoff (B13).
-
-use std::{
-    convert::identity,
-    task::{Context, Poll},
-};
+//!
+//! **A successful call lets an item that has been refused for a long time retry early.** If the sink limits concurrent
+//! calls, new items take its capacity as soon as it becomes free. Refused items, and their checkpoints, would then wait
+//! for the whole backlog. An early retry only changes which item calls first.
 
 use tokio::time::{Duration, Instant};
 
 use crate::{
     adapters::{
         concurrent::{HeldSlot, KeyedExecutor, MakeFuture},
-        overload_queue::OverloadQueue,
+        wait_queue::WaitQueue,
     },
-    config::{redelivery::NackReason, timing::INITIAL_ITEM_BACKOFF},
+    config::{
+        redelivery::NackReason,
+        timing::{INITIAL_ITEM_BACKOFF, MAX_RECHECK_INTERVAL},
+    },
     delivery::{
         Delivery,
         step::{BufferedDelivery, OverloadBackoff, SavedAttempts, StepEvent, StepRetryState, nack_unstarted},
     },
-    util::timer::Timer,
 };
 
 /// A refused delivery that waits in its slot for the next call.
@@ -68,15 +69,14 @@ impl<T> RefusedItem<T> {
 
 /// The refused items of one step. Dropping this nacks their deliveries without using an attempt.
 pub(super) struct RefusedItems<T> {
-    queue: OverloadQueue<RefusedItem<T>>,
+    queue: WaitQueue<RefusedItem<T>>,
     /// Whether a call has succeeded since the last refusal and the last [`restart_due`](Self::restart_due).
     has_new_success: bool,
-    timer: Timer,
 }
 
 impl<T> RefusedItems<T> {
     pub(super) fn new() -> Self {
-        Self { queue: OverloadQueue::new(), has_new_success: false, timer: Timer::default() }
+        Self { queue: WaitQueue::new(MAX_RECHECK_INTERVAL), has_new_success: false }
     }
 
     #[inline]
@@ -102,7 +102,8 @@ impl<T> RefusedItems<T> {
         let mut held = BufferedDelivery::new(delivery);
         held.keep_read_open();
         self.has_new_success = false;
-        self.queue.add(RefusedItem { held, saved_attempts: retry_state.saved_attempts, overload, slot }, delay, now);
+        let item = RefusedItem { held, saved_attempts: retry_state.saved_attempts, overload, slot };
+        self.queue.push(item, delay.until, Some(delay.early_retry_at), now);
     }
 
     /// Records a successful call, which may let a refused item retry early.
@@ -116,22 +117,22 @@ impl<T> RefusedItems<T> {
     pub(super) fn restart_due<Fut>(&mut self, work: &mut KeyedExecutor<T, Fut>, call: &mut impl MakeFuture<T, Fut>) {
         let now = Instant::now();
         if std::mem::take(&mut self.has_new_success)
-            && let Some(mut item) = self.queue.pop_early_retry(now)
+            && let Some(mut item) = self.queue.pop_early(now)
         {
             item.overload.on_early_retry(now);
             item.retry_or_release(work, call, now);
         }
-        while let Some(item) = self.queue.pop_due(now, identity, |item| item.should_wake_early(now)) {
+        while let Some(item) = self.queue.pop(now, Some, |item| item.should_wake_early(now)) {
             item.retry_or_release(work, call, now);
         }
     }
 
-    /// Returns `Ready` once an item's backoff may have ended.
-    pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.queue.due_at(identity).map_or(Poll::Pending, |at| self.timer.poll(at, cx))
+    /// Returns when an item's backoff may have ended.
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.queue.next_wake(Some)
     }
 
     pub(super) fn nack_all(&mut self) {
-        self.queue.clear();
+        self.queue.drain().for_each(drop);
     }
 }

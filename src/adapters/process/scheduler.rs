@@ -22,9 +22,9 @@ use crate::{
     adapters::{
         batches::{Batches, batch::Batch},
         order::reorder_detector::ReorderDetector,
-        overload_queue::OverloadQueue,
+        wait_queue::WaitQueue,
     },
-    config::timing::ASSIGNMENT_RECHECK_INTERVAL,
+    config::timing::{ASSIGNMENT_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL},
     delivery::{
         Delivery,
         step::{Buffered, RecordKey, ResequenceStage, SinkId, StepEvent, StepId, WatchedCalls},
@@ -47,7 +47,7 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     delayed: VecDeque<DelayedBatch<T>>,
     /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
     /// during the backoff.
-    refused: OverloadQueue<(usize, SubBatches<T>)>,
+    refused: WaitQueue<(usize, SubBatches<T>)>,
     capacity: SinkCapacity,
     halving_throttle: HalvingThrottle,
     /// The shards in which a record had to be nacked under `in_order`, each with that record. Later batches of the same
@@ -84,7 +84,7 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
             busy_shards: HashSet::new(),
             running: FuturesUnordered::new(),
             delayed: VecDeque::new(),
-            refused: OverloadQueue::new(),
+            refused: WaitQueue::new(MAX_RECHECK_INTERVAL),
             capacity: SinkCapacity::default(),
             halving_throttle: HalvingThrottle::default(),
             blocked_shards: HashMap::new(),
@@ -177,7 +177,7 @@ where
         let overload_delay = sub_batches.record_result(&mut self.capacity, history, now);
         let history = *history;
         if let Some(delay) = overload_delay {
-            return self.refused.add((shard, sub_batches), delay, now);
+            return self.refused.push((shard, sub_batches), delay.until, Some(delay.early_retry_at), now);
         }
         if !self.has_free_slot() && !sub_batches.is_leaving() {
             return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now });
@@ -228,7 +228,7 @@ where
         if has_succeeded {
             // Paced batches already take turns, and an early retry would cost a batch its place.
             if self.capacity.pacer.items_per_turn().is_none()
-                && let Some((other, mut refused)) = self.refused.pop_early_retry(now)
+                && let Some((other, mut refused)) = self.refused.pop_early(now)
             {
                 refused.on_early_retry(now);
                 self.retry_refused(other, refused, now);
@@ -256,7 +256,7 @@ where
         }
         let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
         while let Some((shard, sub_batches)) =
-            self.refused.pop_due(now, |end| self.capacity.pacer.retry_time(end), ends_early)
+            self.refused.pop(now, |end| Some(self.capacity.pacer.retry_time(end)), ends_early)
         {
             self.retry_refused(shard, sub_batches, now);
         }
@@ -281,7 +281,7 @@ where
     /// Waits until a delay or backoff has elapsed, or until it is time to check for leaving shards.
     /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
     pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
-        let backoff_end = self.refused.due_at(|end| self.capacity.pacer.retry_time(end));
+        let backoff_end = self.refused.next_wake(|end| Some(self.capacity.pacer.retry_time(end)));
         let due = [self.retries.due_at(), backoff_end].into_iter().flatten().min();
         if !has_waiting && self.delayed.is_empty() && due.is_none() {
             return Poll::Pending;
