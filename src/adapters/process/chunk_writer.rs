@@ -22,12 +22,10 @@ use foldhash::HashSet;
 use tokio::time::Instant;
 
 use super::{
-    batch_overload::SinkCapacity,
+    batch_calls::{AfterCall, BatchCalls},
     chunk::{Chunk, ChunkKind, ChunkProgress},
-    halving::HalvingThrottle,
     handler_call::{FinishedCall, Handler, HandlerCall},
     item_queue::ItemQueue,
-    part_retries::PartRetries,
     search::SearchHistory,
     shard_gate::{Generation, ShardGate},
     sub_batches::SubBatchStep,
@@ -37,7 +35,7 @@ use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{Assignment, CallLimit, MAX_WAITING_ITEMS, SinkId, StepEvent, StepId, poll_scope},
+        step::{Assignment, CallLimit, MAX_WAITING_ITEMS, StepEvent, poll_scope},
     },
 };
 
@@ -70,9 +68,7 @@ pub(super) enum WriterEvent {
 
 /// Calls the handler, and holds the chunks and rows that wait for another call.
 pub(super) struct ChunkWriter<T, F, Fut: Future> {
-    pub(super) handler: Handler<F, Fut>,
-    id: StepId,
-    sink_id: SinkId,
+    pub(super) calls: BatchCalls<T, F, Fut>,
     chunk_size: usize,
     state: WriterState<T, Fut>,
     /// The parked chunks, in the order of their next turns.
@@ -84,19 +80,14 @@ pub(super) struct ChunkWriter<T, F, Fut: Future> {
     turns: Turns,
     /// The duration of the last call, if it has failed.
     last_failure: Option<Duration>,
-    capacity: SinkCapacity,
     history: SearchHistory,
-    halving_throttle: HalvingThrottle,
-    retries: PartRetries<T>,
     gate: ShardGate<T>,
 }
 
 impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     pub(super) fn new<E>(handler: Handler<F, Fut>, buffer: &ChunkBuffer<Delivery<T>, E>) -> Self {
         Self {
-            handler,
-            id: StepId::unique(),
-            sink_id: SinkId::unique(),
+            calls: BatchCalls::new(handler),
             chunk_size: buffer.chunk_size(),
             state: WriterState::Idle,
             parked: VecDeque::new(),
@@ -104,10 +95,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             was_lone_turn: false,
             turns: Turns::default(),
             last_failure: None,
-            capacity: SinkCapacity::default(),
             history: SearchHistory::default(),
-            halving_throttle: HalvingThrottle::default(),
-            retries: PartRetries::new(),
             gate: ShardGate::new(buffer.input.stopped_shards().clone()),
         }
     }
@@ -128,7 +116,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     }
 
     pub(super) fn has_retries(&self) -> bool {
-        self.retries.due_at().is_some()
+        self.calls.retries.due_at().is_some()
     }
 
     fn active_chunks(&self) -> impl Iterator<Item = &Chunk<T>> {
@@ -149,7 +137,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     pub(super) fn pending_call_limit(&self) -> Option<CallLimit> {
         match &self.state {
             WriterState::Idle => None,
-            WriterState::Calling { .. } if self.handler.timeout.is_some() => Some(CallLimit::Timeout),
+            WriterState::Calling { .. } if self.calls.handler.timeout.is_some() => Some(CallLimit::Timeout),
             WriterState::Calling { .. } => Some(CallLimit::None),
             WriterState::Delayed(delayed) => delayed.chunk.sub_batches.is_held_by_handler().then_some(CallLimit::None),
         }
@@ -162,7 +150,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             WriterState::Calling { .. } => None,
             WriterState::Delayed(delayed) => Some(delayed.until),
         };
-        state_due_at.into_iter().chain(self.retries.due_at()).min()
+        state_due_at.into_iter().chain(self.calls.retries.due_at()).min()
     }
 
     /// Returns when a parked chunk or the lone rows may next have a turn.
@@ -175,14 +163,14 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     fn parked_due_at(&self, parked: &WaitingChunk<T>) -> Instant {
         let is_refused = parked.chunk.progress.kind == ChunkKind::Refused;
         if is_refused {
-            self.capacity.pacer.retry_time(parked.until)
+            self.calls.capacity.pacer.retry_time(parked.until)
         } else {
-            self.halving_throttle.next_at().map_or(parked.until, |at| at.max(parked.until))
+            self.calls.halving.next_at().map_or(parked.until, |at| at.max(parked.until))
         }
     }
 
     fn lone_rows_due_at(&self, now: Instant) -> Option<Instant> {
-        (!self.lone_rows.is_empty()).then(|| self.halving_throttle.next_at().unwrap_or(now))
+        (!self.lone_rows.is_empty()).then(|| self.calls.halving.next_at().unwrap_or(now))
     }
 
     fn blocked_generations(&self) -> HashSet<Generation> {
@@ -192,7 +180,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// Moves the failed parts whose backoff has elapsed back into the buffer.
     pub(super) fn requeue_due_parts<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
         let mut has_bounded_read = false;
-        self.retries.take_due(now, |part| {
+        self.calls.retries.take_due(now, |part| {
             has_bounded_read |= part.handle().settings().stop_at.is_some();
             buffer.push(part);
         });
@@ -207,8 +195,8 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// a close or a hand-over. `is_draining` is false if only the end of the input suggests a close.
     pub(super) fn skip_waits<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, is_draining: bool, now: Instant) {
         self.turns.end_rest();
-        self.retries.nack_leaving();
-        let is_throttled = self.halving_throttle.next_at().is_some_and(|at| at > now);
+        self.calls.retries.nack_leaving();
+        let is_throttled = self.calls.halving.next_at().is_some_and(|at| at > now);
         for parked in self.parked.iter_mut().filter(|parked| is_throttled || parked.until > now) {
             parked.chunk.nack_leaving(&mut self.gate);
         }
@@ -316,7 +304,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         if self.has_blocked_rows() {
             self.gate.admit_new(&mut rows, &self.blocked_generations());
         }
-        let chunk = Chunk::new(rows.into(), ChunkKind::New, self.id, is_ordered.then_some(self.sink_id));
+        let chunk = Chunk::new(rows.into(), ChunkKind::New, self.calls.id, is_ordered.then_some(self.calls.sink_id));
         self.last_failure = None;
         self.state = self.advance(chunk, now);
     }
@@ -328,7 +316,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         self.was_lone_turn = due.is_none();
         let mut chunk = match due.and_then(|index| self.parked.remove(index)) {
             Some(parked) => parked.chunk,
-            None => Chunk::new(mem::take(&mut self.lone_rows), ChunkKind::Retries, self.id, None),
+            None => Chunk::new(mem::take(&mut self.lone_rows), ChunkKind::Retries, self.calls.id, None),
         };
         chunk.sub_batches.recheck_refused(now);
         (chunk.progress.turn_since, self.last_failure) = (Some(now), None);
@@ -345,8 +333,9 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         };
         let now = Instant::now();
         Poll::Ready(match (mem::replace(&mut self.state, WriterState::Idle), finished) {
-            (WriterState::Calling { progress, started_at, .. }, Some(FinishedCall { sub_batches, has_succeeded })) => {
-                self.retries.on_call_result(has_succeeded, now);
+            (WriterState::Calling { progress, started_at, .. }, Some(call)) => {
+                self.calls.on_call_ended(&call, now);
+                let FinishedCall { sub_batches, has_succeeded } = call;
                 self.last_failure = (!has_succeeded).then(|| now - started_at);
                 if has_succeeded {
                     self.turns.on_success();
@@ -358,11 +347,6 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
                     if self.turns.do_new_chunks_stall() {
                         self.history.limit.assume(sent.div_ceil(2));
                     }
-                }
-                // A sink that rejects a row is not down, so reset the throttle. Otherwise a run of rejected rows would
-                // take ten times as long.
-                if has_succeeded || sub_batches.has_rejected() {
-                    self.halving_throttle = HalvingThrottle::default();
                 }
                 self.state = self.advance(Chunk { sub_batches, progress }, now);
                 if has_succeeded { WriterEvent::CallSucceeded } else { WriterEvent::CallFailed }
@@ -380,24 +364,21 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
     /// `Idle` if the chunk is finished or parked.
     fn advance(&mut self, mut chunk: Chunk<T>, now: Instant) -> WriterState<T, Fut> {
         let delayed = |chunk, until| WriterState::Delayed(Box::new(WaitingChunk { chunk, until }));
-        if let Some(delay) = chunk.sub_batches.settle_call() {
-            return delayed(chunk, now + delay);
-        }
-        if let Some((failed, delay)) = chunk.sub_batches.take_failed() {
-            self.retries.add(failed, delay);
-        }
-        let has_called = chunk.sub_batches.has_result();
-        if let Some(delay) = chunk.sub_batches.record_result(&mut self.capacity, &mut self.history, now) {
-            let until = self.capacity.pacer.retry_time(delay.until);
-            // Keeping the call would also keep the refused chunks that are parked from finding a size that fits.
-            let has_refused = self.parked.iter().any(|parked| parked.chunk.progress.kind == ChunkKind::Refused);
-            let is_parked = has_refused || chunk.progress.kind == ChunkKind::Refused || chunk.is_long_refused(now);
-            if until <= now || !is_parked {
-                return delayed(chunk, until);
+        let has_called = match self.calls.finish(&mut chunk.sub_batches, &mut self.history, now) {
+            AfterCall::Ready { has_called } => has_called,
+            AfterCall::Held(until) => return delayed(chunk, until),
+            AfterCall::Refused(delay) => {
+                let until = self.calls.capacity.pacer.retry_time(delay.until);
+                // Keeping the call would also keep the refused chunks that are parked from finding a size that fits.
+                let has_refused = self.parked.iter().any(|parked| parked.chunk.progress.kind == ChunkKind::Refused);
+                let is_parked = has_refused || chunk.progress.kind == ChunkKind::Refused || chunk.is_long_refused(now);
+                if until <= now || !is_parked {
+                    return delayed(chunk, until);
+                }
+                chunk.progress.kind = ChunkKind::Refused;
+                return self.park(chunk, delay.until, now);
             }
-            chunk.progress.kind = ChunkKind::Refused;
-            return self.park(chunk, delay.until, now);
-        }
+        };
         chunk.sub_batches.filter_failed(|rows| self.gate.nack_unless(rows, Assignment::allows_delivery));
         if let Some(delay) = chunk.sub_batches.advance_retry() {
             return self.park(chunk, now + delay, now);
@@ -416,20 +397,15 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         if may_yield && has_called && self.is_short_remainder(&chunk) {
             chunk.sub_batches.queued_mut().items_mut().drain(..).for_each(|row| self.gate.hold(row));
         }
-        if may_yield
-            && chunk.sub_batches.is_searching_for_poison()
-            && let Err(until) = self.halving_throttle.admit(now)
-        {
-            return self.park(chunk, until, now);
-        }
-        match chunk.sub_batches.next_step(self.chunk_size, &mut self.capacity, &self.history) {
-            SubBatchStep::Call(sub_batch) => {
-                let call = Box::pin(self.handler.start(chunk.sub_batches, sub_batch, None));
+        match self.calls.next_step(&mut chunk.sub_batches, self.chunk_size, &self.history, now) {
+            Err(until) => self.park(chunk, until, now),
+            Ok(SubBatchStep::Call(sub_batch)) => {
+                let call = Box::pin(self.calls.handler.start(chunk.sub_batches, sub_batch, None));
                 WriterState::Calling { call, progress: chunk.progress, started_at: now }
             }
-            SubBatchStep::Delay(delay) => delayed(chunk, now + delay),
-            SubBatchStep::AwaitEarlier(until) => delayed(chunk, until),
-            SubBatchStep::Done | SubBatchStep::BlockShard(_) => {
+            Ok(SubBatchStep::Delay(delay)) => delayed(chunk, now + delay),
+            Ok(SubBatchStep::AwaitEarlier(until)) => delayed(chunk, until),
+            Ok(SubBatchStep::Done | SubBatchStep::BlockShard(_)) => {
                 match chunk.progress.turn_since.filter(|_| chunk.progress.kind != ChunkKind::New) {
                     Some(since) => self.turns.on_turn_ended(since, self.last_failure, now),
                     None => self.turns.on_new_chunk_ended(now),

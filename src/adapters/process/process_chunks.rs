@@ -175,7 +175,7 @@ impl<S, T, E, F, Fut: Future> ProcessChunks<S, T, E, F, Fut> {
     /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         if let Some(ChunkHandlerCalls { writer, buffer, .. }) = &mut self.0.calls {
-            writer.handler.timeout = Some(timeout);
+            writer.calls.handler.timeout = Some(timeout);
             buffer.input.drain_policy.call_timeout = Some(timeout);
         }
         self
@@ -302,7 +302,7 @@ impl<S: fmt::Debug, T, E, F, Fut: Future> fmt::Debug for ProcessChunks<S, T, E, 
         let calls = self.0.calls.as_ref();
         f.debug_struct("ProcessChunks")
             .field("source", &calls.map(|calls| &calls.source))
-            .field("timeout", &calls.and_then(|calls| calls.writer.handler.timeout))
+            .field("timeout", &calls.and_then(|calls| calls.writer.calls.handler.timeout))
             .finish_non_exhaustive()
     }
 }

@@ -11,10 +11,8 @@ use futures::{Stream, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use super::{
-    batch_overload::SinkCapacity,
-    halving::HalvingThrottle,
-    handler_call::{Handler, HandlerCall},
-    part_retries::PartRetries,
+    batch_calls::{AfterCall, BatchCalls},
+    handler_call::{FinishedCall, Handler, HandlerCall},
     search::SearchHistory,
     sub_batches::{SubBatchStep, SubBatches, WriteLimits},
 };
@@ -27,15 +25,14 @@ use crate::{
     config::timing::{ASSIGNMENT_RECHECK_INTERVAL, MAX_RECHECK_INTERVAL},
     delivery::{
         Delivery,
-        step::{Buffered, RecordKey, ResequenceStage, SinkId, StepEvent, StepId, WatchedCalls},
+        step::{Buffered, RecordKey, ResequenceStage, StepEvent, WatchedCalls},
     },
     util::{mutex::lock, timer::Timer},
 };
 
 /// Starts the handler's calls, and holds the batches that are running or waiting for their next call.
 pub(super) struct BatchScheduler<T, F, Fut: Future> {
-    pub(super) handler: Handler<F, Fut>,
-    id: StepId,
+    pub(super) calls: BatchCalls<T, F, Fut>,
     pub(super) n: usize,
     /// The current limits of a built-in sink, which changes them after a conflict. `None` for a user's handler. Only a
     /// built-in sink accepts [trial batches](Batch::is_trial).
@@ -48,17 +45,13 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
     /// during the backoff.
     refused: WaitQueue<(usize, SubBatches<T>)>,
-    capacity: SinkCapacity,
-    halving_throttle: HalvingThrottle,
     /// The shards in which a record had to be nacked under `in_order`, each with that record. Later batches of the same
     /// generation must not start.
     blocked_shards: HashMap<usize, RecordKey>,
-    retries: PartRetries<T>,
     /// The shards whose next call has just been postponed until earlier records, which are held elsewhere, are settled.
     shards_awaiting_earlier: Vec<usize>,
     /// What the searches of each shard have shown. A shard without a failure has no entry between its batches.
     histories: HashMap<usize, SearchHistory>,
-    sink_id: SinkId,
     /// Whether all batches keep their order. Otherwise only resequenced batches do.
     pub(super) is_in_order: bool,
     /// Warns if records arrive out of order. Set by `in_order`, unless `group_by` reorders the records on purpose.
@@ -78,20 +71,15 @@ struct DelayedBatch<T> {
 impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
     pub(super) fn new(handler: Handler<F, Fut>, n: usize) -> Self {
         Self {
-            handler,
-            id: StepId::unique(),
+            calls: BatchCalls::new(handler),
             n: n.max(1),
             busy_shards: HashSet::new(),
             running: FuturesUnordered::new(),
             delayed: VecDeque::new(),
             refused: WaitQueue::new(MAX_RECHECK_INTERVAL),
-            capacity: SinkCapacity::default(),
-            halving_throttle: HalvingThrottle::default(),
             blocked_shards: HashMap::new(),
-            retries: PartRetries::new(),
             shards_awaiting_earlier: Vec::new(),
             histories: HashMap::new(),
-            sink_id: SinkId::unique(),
             is_in_order: false,
             reorder_detector: None,
             builtin_sink_limits: None,
@@ -154,8 +142,11 @@ where
             None => batch,
         };
         let is_ordered = self.is_in_order || batch.deliveries.iter().any(Delivery::is_resequenced);
-        let ordered_sink = is_ordered.then_some(self.sink_id);
-        self.advance(key.shard, SubBatches::new(batch, self.id, ordered_sink, self.builtin_sink_limits.is_some()));
+        let ordered_sink = is_ordered.then_some(self.calls.sink_id);
+        self.advance(
+            key.shard,
+            SubBatches::new(batch, self.calls.id, ordered_sink, self.builtin_sink_limits.is_some()),
+        );
     }
 
     /// Returns whether the batch that starts with `first` may be taken.
@@ -167,51 +158,41 @@ where
     /// batch until a delay or backoff has elapsed, or frees the shard for its next batch.
     fn advance(&mut self, shard: usize, mut sub_batches: SubBatches<T>) {
         let now = Instant::now();
-        if let Some(delay) = sub_batches.settle_call() {
-            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now + delay });
-        }
-        if let Some((failed, delay)) = sub_batches.take_failed() {
-            self.retries.add(failed, delay);
-        }
         let history = self.histories.entry(shard).or_default();
-        let overload_delay = sub_batches.record_result(&mut self.capacity, history, now);
-        let history = *history;
-        if let Some(delay) = overload_delay {
-            return self.refused.push((shard, sub_batches), delay.until, Some(delay.early_retry_at), now);
-        }
-        if !self.has_free_slot() && !sub_batches.is_leaving() {
-            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now });
-        }
-        if sub_batches.refused_for(now).is_none()
-            && sub_batches.is_searching_for_poison()
-            && let Err(until) = self.halving_throttle.admit(now)
-        {
-            return self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
-        }
+        let (after_call, history) = (self.calls.finish(&mut sub_batches, history, now), *history);
         let max_items = self.limits().max_items;
-        match sub_batches.next_step(max_items, &mut self.capacity, &history) {
-            SubBatchStep::Call(sub_batch) => {
-                let first = sub_batch.deliveries.first().filter(|_| self.handler.timeout.is_none());
-                let watch = first.map(|first| WatchedCalls::new(first.handle(), false));
-                self.running.push(self.handler.start(sub_batches, sub_batch, watch));
+        let step = match after_call {
+            AfterCall::Refused(delay) => {
+                return self.refused.push((shard, sub_batches), delay.until, Some(delay.early_retry_at), now);
             }
-            SubBatchStep::Delay(delay) => {
+            AfterCall::Held(until) => Err(until),
+            AfterCall::Ready { .. } if !self.has_free_slot() && !sub_batches.is_leaving() => Err(now),
+            AfterCall::Ready { .. } => self.calls.next_step(&mut sub_batches, max_items, &history, now),
+        };
+        match step {
+            Err(until) => self.delayed.push_back(DelayedBatch { shard, sub_batches, until }),
+            Ok(SubBatchStep::Call(sub_batch)) => {
+                let first = sub_batch.deliveries.first().filter(|_| self.calls.handler.timeout.is_none());
+                let watch = first.map(|first| WatchedCalls::new(first.handle(), false));
+                self.running.push(self.calls.handler.start(sub_batches, sub_batch, watch));
+            }
+            Ok(SubBatchStep::Delay(delay)) => {
                 if sub_batches.wants_later_records(max_items) {
                     self.busy_shards.remove(&shard);
                 }
                 self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now + delay });
             }
-            SubBatchStep::AwaitEarlier(until) => {
+            Ok(SubBatchStep::AwaitEarlier(until)) => {
                 self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
                 self.shards_awaiting_earlier.push(shard);
             }
-            SubBatchStep::Done => {
+            Ok(SubBatchStep::Done) => {
                 if history == SearchHistory::default() {
                     self.histories.remove(&shard);
                 }
                 self.busy_shards.remove(&shard);
             }
-            SubBatchStep::BlockShard(record) => {
+            Ok(SubBatchStep::BlockShard(record)) => {
                 self.blocked_shards.insert(shard, record);
                 self.busy_shards.remove(&shard);
             }
@@ -220,21 +201,17 @@ where
 
     /// Records the result of a finished call, and advances its batch. After a success, a batch that the sink has been
     /// refusing for a long time may be retried first, so that new batches cannot starve it.
-    pub(super) fn finish_call(&mut self, shard: usize, sub_batches: SubBatches<T>, has_succeeded: bool, now: Instant) {
-        self.retries.on_call_result(has_succeeded, now);
-        if has_succeeded || sub_batches.has_rejected() {
-            self.halving_throttle = HalvingThrottle::default();
+    pub(super) fn finish_call(&mut self, call: FinishedCall<T>, now: Instant) {
+        self.calls.on_call_ended(&call, now);
+        // Paced batches already take turns, and an early retry would cost a batch its place.
+        if call.has_succeeded
+            && self.calls.capacity.pacer.items_per_turn().is_none()
+            && let Some((other, mut refused)) = self.refused.pop_early(now)
+        {
+            refused.on_early_retry(now);
+            self.retry_refused(other, refused, now);
         }
-        if has_succeeded {
-            // Paced batches already take turns, and an early retry would cost a batch its place.
-            if self.capacity.pacer.items_per_turn().is_none()
-                && let Some((other, mut refused)) = self.refused.pop_early(now)
-            {
-                refused.on_early_retry(now);
-                self.retry_refused(other, refused, now);
-            }
-        }
-        self.advance(shard, sub_batches);
+        self.advance(call.sub_batches.first_shard, call.sub_batches);
     }
 
     /// Retries a batch that an overloaded sink has refused, in the slot that the batch has kept.
@@ -251,16 +228,16 @@ where
     {
         if self.recheck_at.take_if(|at| *at <= now).is_some() {
             batches.as_mut().nack_leaving();
-            self.retries.nack_leaving();
+            self.calls.retries.nack_leaving();
             self.resume_delayed(|_, batch| batch.sub_batches.is_leaving());
         }
         let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
         while let Some((shard, sub_batches)) =
-            self.refused.pop(now, |end| Some(self.capacity.pacer.retry_time(end)), ends_early)
+            self.refused.pop(now, |end| Some(self.calls.capacity.pacer.retry_time(end)), ends_early)
         {
             self.retry_refused(shard, sub_batches, now);
         }
-        self.retries.take_due(now, |part| batches.as_mut().retry(part));
+        self.calls.retries.take_due(now, |part| batches.as_mut().retry(part));
         self.resume_delayed(|this, batch| batch.until <= now && this.has_free_slot());
         self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
     }
@@ -281,8 +258,8 @@ where
     /// Waits until a delay or backoff has elapsed, or until it is time to check for leaving shards.
     /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
     pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
-        let backoff_end = self.refused.next_wake(|end| Some(self.capacity.pacer.retry_time(end)));
-        let due = [self.retries.due_at(), backoff_end].into_iter().flatten().min();
+        let backoff_end = self.refused.next_wake(|end| Some(self.calls.capacity.pacer.retry_time(end)));
+        let due = [self.calls.retries.due_at(), backoff_end].into_iter().flatten().min();
         if !has_waiting && self.delayed.is_empty() && due.is_none() {
             return Poll::Pending;
         }
