@@ -47,7 +47,6 @@ pub(crate) use crate::{
     delivery::{
         acker::StageArrival,
         commit_all::ack_all,
-        delivered_record::RetryLocation,
         drop_scope::{DropScope, ShieldEnd, ShieldStart, shielded},
         positions::{blocking_record, sink_positions},
         shard_handle::{ShardHandle, StepEvent},
@@ -70,7 +69,7 @@ pub(crate) use crate::{
         budget::{ShardCount, SharedLimitUsage},
         state::{
             context::pipeline_state::EndingNeeds,
-            failures::{nack::Nack, panics::PanicPayload},
+            failures::{judge::RetryLocation, nack::Nack, panics::PanicPayload},
             progress::{
                 assignment::{Assignment, AssignmentStatus},
                 settlement::{OutcomeWatch, RecordKey, RecordOutcome, TrackedOutcome},

@@ -9,13 +9,13 @@ use crate::{
     config::redelivery::NackReason,
     delivery::{
         acker::{DEFERRED_ACKERS, DROP_CONTEXT, DropContext},
-        delivered_record::RetryLocation,
         drop_scope::shielded,
         record::Delivery,
         shard_handle::ShardHandle,
     },
     engine::state::{
         failures::{
+            judge::RetryLocation,
             nack::Nack,
             panics::{PanicPayload, PanickedCall, handle_panic},
         },

@@ -10,9 +10,9 @@ use crate::{
         redelivery::NackReason,
         timing::{EARLY_RETRY_INTERVAL, MAX_OVERLOAD_BACKOFF, MAX_RETRY_AFTER},
     },
-    delivery::{delivered_record::RetryLocation, record::Delivery, shard_handle::ShardHandle},
+    delivery::{record::Delivery, shard_handle::ShardHandle},
     engine::state::{
-        failures::nack::Nack,
+        failures::{judge::RetryLocation, nack::Nack},
         watchdog::overloads::{OverloadId, RefusedRecord},
     },
     util::{

@@ -1,6 +1,6 @@
 //! Handling of failures in the user's functions.
 //!
-//! - [`nack`] decides what happens to the record, unless the [`breaker`] exempts the attempt from counting.
+//! - [`judge`] decides what happens to the record, from the kind of [`nack`] and the answer of the [`breaker`].
 //! - The breaker tracks the answers of the user's [`check`], a [`streak`] of failures for each function, and the
 //!   [`successes`] that end a streak. It admits only [`probes`] during an outage. Deliveries access it through the
 //!   [`shared_breaker`].
@@ -10,6 +10,7 @@
 pub(crate) mod breaker;
 pub(crate) mod check;
 pub(crate) mod jittered_backoff;
+pub(crate) mod judge;
 pub(crate) mod nack;
 pub(crate) mod panics;
 pub(crate) mod probes;

@@ -49,6 +49,11 @@ impl Nack {
         if let Self::Retry(delay) = self { delay } else { None }
     }
 
+    /// Returns whether the record gets another attempt if it has one left.
+    pub(crate) fn may_retry(self) -> bool {
+        self.symptom().is_some() || self == Self::NeverReachedHandler
+    }
+
     /// Returns the kind of failure to report to the circuit breaker. Returns `None` if no attempt failed, as when no
     /// handler received the record (`Nack::NeverReachedHandler`), or if the record will not be retried in any case.
     pub(crate) fn symptom(self) -> Option<FailureSymptom> {
@@ -101,9 +106,8 @@ impl Disposition {
 pub(crate) fn decide(nack: Nack, attempts: u32, settings: &Settings) -> Disposition {
     let retries = &settings.retries;
     let is_exhausted = retries.max_attempts.is_some_and(|max_attempts| attempts >= max_attempts);
-    let may_retry = nack.symptom().is_some() || nack == Nack::NeverReachedHandler;
     match nack {
-        _ if may_retry && !is_exhausted => Disposition::Redeliver(
+        _ if nack.may_retry() && !is_exhausted => Disposition::Redeliver(
             nack.requested_delay().map_or_else(|| retries.backoff(attempts), |delay| delay.min(MAX_REDELIVERY_DELAY)),
         ),
         Nack::TooOld(TooOld::Skip) => Disposition::Skip,

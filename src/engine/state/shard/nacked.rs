@@ -52,7 +52,12 @@ impl Shard {
     pub(crate) fn apply_nack(&self, record: NackedRecord, nack: Nack, decided: Disposition) -> Disposition {
         let (record_id, awaits_dead_letters) = (record.record_id, self.context.drain_awaits_dead_letters());
         let (disposition, run) = self.with_lock_and_wake(|inner| {
-            let disposition = self.resolve_disposition(inner, record_id, nack, decided);
+            let disposition = apply_assignment(
+                self.nack_assignment(inner, record_id),
+                nack,
+                decided,
+                self.context.drain_accepts_dead_letters(),
+            );
             if disposition.is_retry() {
                 inner.tracker.reset_stage(record_id, ResequenceStage::DELIVERED, false);
             }
@@ -78,27 +83,19 @@ impl Shard {
         disposition
     }
 
-    /// Returns the disposition that [`apply_nack`](Self::apply_nack) would apply now, without changing any state.
-    pub(crate) fn peek_disposition(&self, record_id: RecordId, nack: Nack, decided: Disposition) -> Disposition {
-        self.with_lock(|inner| self.resolve_disposition(inner, record_id, nack, decided))
+    /// Returns the assignment that would apply to a nack of this record now.
+    pub(crate) fn peek_assignment(&self, record_id: RecordId) -> Assignment {
+        self.with_lock(|inner| self.nack_assignment(inner, record_id))
     }
 
-    /// Restricts `decided`, the action chosen for a nacked record, to what this instance may still do with the shard.
-    /// For example, a draining shard leaves a retry to the next owner.
-    fn resolve_disposition(
-        &self,
-        inner: &ShardInner,
-        record_id: RecordId,
-        nack: Nack,
-        decided: Disposition,
-    ) -> Disposition {
-        let assignment = match self.with_lifecycle(inner.assignment(record_id.generation())) {
+    /// Returns the assignment that restricts what this instance may still do with a nacked record.
+    fn nack_assignment(&self, inner: &ShardInner, record_id: RecordId) -> Assignment {
+        match self.with_lifecycle(inner.assignment(record_id.generation())) {
             _ if !inner.tracker.is_open(record_id) => Assignment::Revoked,
             // Treat a rewound shard as draining rather than revoked: it briefly keeps its lease, and its sink may have
             // passed the record.
             assignment => assignment.min(Assignment::Draining),
-        };
-        apply_assignment(assignment, nack, decided, self.context.drain_accepts_dead_letters())
+        }
     }
 
     /// Queues a nacked record according to its disposition: for a redelivery, a dead letter or an error. A skipped
