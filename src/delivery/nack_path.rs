@@ -20,7 +20,7 @@ use crate::{
     },
     delivery::{
         delivered_record::{BackoffKind, DeliveredRecord, DeliveryUnit, FailureScope},
-        step::OpenReadGuard,
+        open_read::OpenReadGuard,
     },
     engine::state::{
         failures::{

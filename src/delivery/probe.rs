@@ -11,13 +11,6 @@ use crate::{
     engine::state::{progress::stage::ResequenceStage, shard::SinkProbeOutcome},
 };
 
-/// What the delivery of a probe and its parts know. The subscription learns from its drop that the probe is over.
-#[derive(Debug)]
-pub(crate) struct Probe {
-    /// How far the shard was acknowledged when the probe was sent.
-    pub(crate) acked_count: u64,
-}
-
 impl<T> Delivery<T> {
     #[inline]
     pub(crate) fn is_probe(&self) -> bool {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::{Duration, Instant};
 
-pub(crate) use crate::delivery::{part_stages::PartRank, step::OpenReadGuard};
+pub(crate) use crate::delivery::{open_read::OpenReadGuard, part_stages::PartRank};
 use crate::{
     delivery::{acker::Acker, delivered_record::SplitRecord},
     engine::{

@@ -31,7 +31,6 @@
 
 mod buffered;
 mod drain_policy;
-mod failed_batch;
 mod gap_watch;
 mod guarded;
 mod hold_back;
@@ -48,12 +47,13 @@ pub(crate) use crate::{
         acker::StageArrival,
         commit_all::ack_all,
         drop_scope::{DropScope, ShieldEnd, ShieldStart, shielded},
+        failed_batch::{report_batch_halving, report_batch_nack},
+        open_read::OpenReadGuard,
         positions::{blocking_record, sink_positions},
         shard_handle::{ShardHandle, StepEvent},
         step::{
-            buffered::{Buffered, BufferedDelivery, FlowControlHold, OpenReadGuard},
+            buffered::{Buffered, BufferedDelivery, FlowControlHold},
             drain_policy::DrainWait,
-            failed_batch::{report_batch_halving, report_batch_nack},
             gap_watch::{GapWatch, next_recheck, wait_after_input_end},
             guarded::{CaughtPanic, OwningCall, call_guarded, cancel_calls, nack_before_sink, panic_reason},
             hold_back::{MAX_WAITING_ITEMS, StoppedShards},

@@ -152,3 +152,23 @@ fn every_module_imports_only_from_lower_layers() {
     }
     assert_eq!(upwards, Vec::<String>::new());
 }
+
+#[test]
+fn the_files_of_delivery_import_each_other_in_no_circle() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("src");
+    let module = |path: &str| path.strip_prefix("delivery::")?.split("::").next().map(str::to_owned);
+    let mut edges = BTreeSet::new();
+    for file in sources(&src.join("delivery")) {
+        let own = module(&module_path(&file, &src)).unwrap();
+        let imported = imports(&fs::read_to_string(&file).unwrap());
+        let others = imported.iter().filter_map(|path| module(path)).filter(|other| *other != own);
+        edges.extend(others.map(|other| (own.clone(), other)));
+    }
+    assert!(edges.len() > 30, "{edges:?}");
+    // No circle goes through a module that imports nothing.
+    while let Some(leaf) = edges.iter().map(|(_, to)| to).find(|to| edges.iter().all(|(from, _)| from != *to)).cloned()
+    {
+        edges.retain(|(_, to)| *to != leaf);
+    }
+    assert_eq!(edges, BTreeSet::new());
+}

@@ -6,10 +6,13 @@ use std::{
 };
 
 use crate::{
-    delivery::{acker::Acker, record::Delivery, shard_handle::ShardHandle, step::hold_back::StoppedShards},
+    delivery::{
+        acker::Acker, open_read::OpenReadGuard, record::Delivery, shard_handle::ShardHandle,
+        step::hold_back::StoppedShards,
+    },
     engine::{
         budget::{ShardWaitingBytes, WaitingBytesGuard},
-        state::{context::SubscriptionContext, shard::Shard},
+        state::shard::Shard,
     },
 };
 
@@ -149,7 +152,7 @@ impl FlowControlHold {
     /// early, because waiting would not bring more records.
     pub(crate) fn blocks_subscription(&self) -> bool {
         self.earlier_runs.iter().chain(&self.last_run).any(WaitingBytesGuard::is_shard_full)
-            || self.read.as_ref().is_some_and(|read| read.0.has_yielded_all())
+            || self.read.as_ref().is_some_and(OpenReadGuard::has_yielded_all)
     }
 
     /// Counts the delivery's size towards its shard's waiting bytes. Consecutive deliveries from one shard share a
@@ -194,36 +197,6 @@ impl Drop for BackpressureGuard {
         }
         if self.shard.backpressure.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.shard.wake();
-        }
-    }
-}
-
-/// The part of a [`FlowControlHold`] that keeps a bounded read open.
-#[derive(Debug)]
-pub(crate) struct OpenReadGuard(Arc<SubscriptionContext>);
-
-impl OpenReadGuard {
-    /// Keeps the shard's subscription open until the guard is dropped. Returns `None` unless the subscription is a
-    /// bounded read.
-    #[inline]
-    pub(crate) fn for_shard(shard: &ShardHandle) -> Option<Self> {
-        Self::for_subscription(&shard.state.context)
-    }
-
-    /// Keeps the subscription open until the guard is dropped, so that a nacked record can still be redelivered.
-    /// Returns `None` unless the subscription is a bounded read.
-    #[inline]
-    pub(super) fn for_subscription(context: &Arc<SubscriptionContext>) -> Option<Self> {
-        context.settings.stop_at.as_ref()?;
-        context.pipeline.pending_work.fetch_add(1, Ordering::Relaxed);
-        Some(Self(Arc::clone(context)))
-    }
-}
-
-impl Drop for OpenReadGuard {
-    fn drop(&mut self) {
-        if self.0.pipeline.pending_work.fetch_sub(1, Ordering::Release) == 1 {
-            self.0.events.wake();
         }
     }
 }

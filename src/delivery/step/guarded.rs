@@ -8,8 +8,8 @@ use super::poll_scope;
 use crate::{
     config::redelivery::NackReason,
     delivery::{
-        acker::{DEFERRED_ACKERS, DROP_CONTEXT, DropContext},
         drop_scope::shielded,
+        drops::{DEFERRED_ACKERS, DROP_CONTEXT, DropContext},
         record::Delivery,
         shard_handle::ShardHandle,
     },

@@ -14,7 +14,6 @@ use futures::FutureExt;
 use tokio::time::{Duration, Instant};
 
 use super::{
-    buffered::OpenReadGuard,
     drain_policy::{DrainPolicy, DrainWait, NoProgressTimer, SlowDrainWarning},
     hold_back::{HoldBack, StoppedShards},
     poll_scope::{self, StepRole},
@@ -22,7 +21,7 @@ use super::{
     watched_calls::WatchedChunkCall,
 };
 use crate::{
-    delivery::{record::Delivery, shard_handle::ShardHandle},
+    delivery::{open_read::OpenReadGuard, record::Delivery, shard_handle::ShardHandle},
     engine::state::{
         context::{SubscriptionContext, pipeline_state::EndingNeeds},
         lifecycle::{CloseCause, input_end::InputEndGuard},

@@ -12,8 +12,9 @@ use futures::{
     task::AtomicWaker,
 };
 
-use super::{buffered::OpenReadGuard, poll_scope, watched_calls::WatchedChunkCall};
+use super::{poll_scope, watched_calls::WatchedChunkCall};
 use crate::{
+    delivery::open_read::OpenReadGuard,
     engine::state::{
         context::SubscriptionContext,
         job::ReportingStep,
