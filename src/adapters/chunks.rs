@@ -9,15 +9,16 @@
 //! over an async closure is `Send`, so a pipeline with these adapters after such a closure could not be spawned.
 
 pub(super) mod buffer;
+mod filler;
 mod flush_schedule;
 pub(crate) mod for_each;
 mod open_chunk;
 
 use std::{
+    convert::{Infallible, identity},
     fmt,
-    ops::ControlFlow,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -26,13 +27,12 @@ use pin_project::pin_project;
 
 use self::{
     buffer::ChunkBuffer,
+    filler::ChunkFiller,
     for_each::{ForEachChunk, TryForEachChunk},
-    open_chunk::OpenChunk,
 };
 use crate::{
-    delivery::step::{EndingNeeds, FlushRequests, ShieldEnd, ShieldStart, StepInput, StepRole, poll_scope},
+    delivery::step::{EndingNeeds, ShieldEnd, ShieldStart, StepInput, StepRole},
     error::KinesisError,
-    util::yielding::YieldPoint,
 };
 
 /// An extension trait that adds chunking with a time limit to every stream. It is in the [`prelude`](crate::prelude).
@@ -89,15 +89,8 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
-        let input = StepInput::new(StepRole::Worker);
-        ChunksTimeout {
-            source: self,
-            input,
-            chunk: OpenChunk::new(n, timeout),
-            ended: false,
-            _shield_start: ShieldStart,
-            _shield_end: ShieldEnd,
-        }
+        let filler = ChunkFiller::new(n, timeout);
+        ChunksTimeout { source: self, filler, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 }
 
@@ -138,16 +131,8 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
-        let input = StepInput::new(StepRole::Worker);
-        TryChunksTimeout {
-            source: self,
-            input,
-            chunk: OpenChunk::new(n, timeout),
-            error: None,
-            ended: false,
-            _shield_start: ShieldStart,
-            _shield_end: ShieldEnd,
-        }
+        let filler = ChunkFiller::new(n, timeout);
+        TryChunksTimeout { source: self, filler, _shield_start: ShieldStart, _shield_end: ShieldEnd }
     }
 }
 
@@ -161,9 +146,7 @@ pub struct ChunksTimeout<S, T> {
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
-    input: StepInput,
-    chunk: OpenChunk<T>,
-    ended: bool,
+    filler: ChunkFiller<T, Infallible>,
     _shield_end: ShieldEnd,
 }
 
@@ -207,7 +190,7 @@ impl<S, T> ChunksTimeout<S, T> {
         Fut: Future<Output = ()>,
         S: Stream<Item = T>,
     {
-        let buffer = ChunkBuffer::new(StepInput::new(StepRole::Last), self.chunk, None, self.ended);
+        let buffer = self.filler.into_buffer(StepInput::new(StepRole::Last), |never| match never {});
         ForEachChunk::new(self.source, buffer, f)
     }
 }
@@ -217,43 +200,17 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.project();
-        let (mut source, chunk, ended) = (this.source, this.chunk, this.ended);
-        let requests = FlushRequests::from_now();
-        let _linger_guard = poll_scope::linger(chunk.timeout);
-        let filled = this.input.poll(false, cx, |cx| {
-            let mut yield_point = YieldPoint::within_poll();
-            while !*ended {
-                ready!(yield_point.poll_proceed(cx));
-                match source.as_mut().poll_next(cx) {
-                    Poll::Ready(Some(item)) => {
-                        if let Some(full) = chunk.add(item) {
-                            return Poll::Ready(ControlFlow::Break(Some(full)));
-                        }
-                    }
-                    Poll::Ready(None) => *ended = true,
-                    Poll::Pending => return Poll::Ready(ControlFlow::Continue(())),
-                }
-            }
-            Poll::Ready(ControlFlow::Break(chunk.take()))
-        });
-        if *ended {
-            this.input.release_sources();
-        }
-        if let ControlFlow::Break(next) = ready!(filled) {
-            return Poll::Ready(next);
-        }
-        chunk.apply_flush_requests(requests);
-        chunk.poll_due(this.input, cx)
+        this.filler.poll_next(this.source, Ok, cx).map(|next| next.map(|Ok(chunk)| chunk))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.chunk.size_hint(if self.ended { (0, Some(0)) } else { self.source.size_hint() })
+        self.filler.size_hint(&self.source)
     }
 }
 
 impl<S: Stream<Item = T>, T> FusedStream for ChunksTimeout<S, T> {
     fn is_terminated(&self) -> bool {
-        self.ended && self.chunk.len() == 0
+        self.filler.is_terminated()
     }
 }
 
@@ -261,9 +218,9 @@ impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChunksTimeout")
             .field("source", &self.source)
-            .field("n", &self.chunk.max_items)
-            .field("timeout", &self.chunk.timeout)
-            .field("held", &self.chunk.len())
+            .field("n", &self.filler.chunk.max_items)
+            .field("timeout", &self.filler.chunk.timeout)
+            .field("held", &self.filler.chunk.len())
             .finish_non_exhaustive()
     }
 }
@@ -276,11 +233,7 @@ pub struct TryChunksTimeout<S, T, E> {
     // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
     #[pin]
     source: S,
-    input: StepInput,
-    chunk: OpenChunk<T>,
-    // An error to yield at the next poll. The chunk that preceded it has already been yielded.
-    error: Option<E>,
-    ended: bool,
+    filler: ChunkFiller<T, E>,
     _shield_end: ShieldEnd,
 }
 
@@ -368,7 +321,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         S: Stream,
     {
         let input = StepInput::for_ending(needs).with_length(self.source.size_hint().1);
-        (self.source, ChunkBuffer::new(input, self.chunk, self.error, self.ended))
+        (self.source, self.filler.into_buffer(input, identity))
     }
 }
 
@@ -377,55 +330,17 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.project();
-        if let Some(error) = this.error.take() {
-            return Poll::Ready(Some(Err(error)));
-        }
-        let (mut source, chunk, next_error, ended) = (this.source, this.chunk, this.error, this.ended);
-        let requests = FlushRequests::from_now();
-        let _linger_guard = poll_scope::linger(chunk.timeout);
-        let filled = this.input.poll(false, cx, |cx| {
-            let mut yield_point = YieldPoint::within_poll();
-            while !*ended {
-                ready!(yield_point.poll_proceed(cx));
-                match source.as_mut().poll_next(cx) {
-                    Poll::Ready(Some(Ok(item))) => {
-                        if let Some(full) = chunk.add(item) {
-                            return Poll::Ready(ControlFlow::Break(Some(Ok(full))));
-                        }
-                    }
-                    Poll::Ready(Some(Err(error))) => {
-                        let Some(earlier) = chunk.take() else {
-                            return Poll::Ready(ControlFlow::Break(Some(Err(error))));
-                        };
-                        *next_error = Some(error);
-                        return Poll::Ready(ControlFlow::Break(Some(Ok(earlier))));
-                    }
-                    Poll::Ready(None) => *ended = true,
-                    Poll::Pending => return Poll::Ready(ControlFlow::Continue(())),
-                }
-            }
-            Poll::Ready(ControlFlow::Break(chunk.take().map(Ok)))
-        });
-        if *ended {
-            this.input.release_sources();
-        }
-        if let ControlFlow::Break(next) = ready!(filled) {
-            return Poll::Ready(next);
-        }
-        chunk.apply_flush_requests(requests);
-        chunk.poll_due(this.input, cx).map(|due| due.map(Ok))
+        this.filler.poll_next(this.source, identity, cx)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let (lower, upper) = self.chunk.size_hint(if self.ended { (0, Some(0)) } else { self.source.size_hint() });
-        let error = usize::from(self.error.is_some());
-        (lower.saturating_add(error), upper.and_then(|upper| upper.checked_add(error)))
+        self.filler.size_hint(&self.source)
     }
 }
 
 impl<S: Stream<Item = Result<T, E>>, T, E> FusedStream for TryChunksTimeout<S, T, E> {
     fn is_terminated(&self) -> bool {
-        self.ended && self.chunk.len() == 0 && self.error.is_none()
+        self.filler.is_terminated()
     }
 }
 
@@ -433,9 +348,9 @@ impl<S: fmt::Debug, T, E> fmt::Debug for TryChunksTimeout<S, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TryChunksTimeout")
             .field("source", &self.source)
-            .field("n", &self.chunk.max_items)
-            .field("timeout", &self.chunk.timeout)
-            .field("held", &self.chunk.len())
+            .field("n", &self.filler.chunk.max_items)
+            .field("timeout", &self.filler.chunk.timeout)
+            .field("held", &self.filler.chunk.len())
             .finish_non_exhaustive()
     }
 }
