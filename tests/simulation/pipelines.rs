@@ -24,6 +24,7 @@ mod matrix;
 mod order;
 mod outages;
 mod overtaken;
+pub(super) mod pairs;
 mod panics;
 mod plain;
 mod recoveries;

@@ -174,7 +174,7 @@ async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
 #[tokio::test(start_paused = true)]
 async fn batches_and_transactions_catch_up_within_400_mib_however_slow_their_sink_is() {
     let mut peaks = Vec::new();
-    for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(scaled(60, 600)))] {
+    for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(scaled(20, 600)))] {
         // A database on which even one record keeps timing out ends the pipeline with `Lasting`, after two minutes.
         peaks.push(peak(database(&beyond_400_mib(), delay).await, time.min(seconds(120))).await);
         peaks.push(peak(batches(&beyond_400_mib(), delay).await, time).await);
@@ -188,7 +188,7 @@ async fn the_pages_of_stalled_shards_stay_near_the_bound_and_a_warning_says_why_
     // A poll is cut so small that no read waits for long. An event of enhanced fan-out cannot be cut.
     let (fan_out, logs) = (horizon().fan_out(FanOut::registered("backlog")), CapturedLogs::new());
     for (stream, warnings) in sampled(2, [(horizon(), 0), (horizon().read_limit(100), 0), (fan_out, 1)]) {
-        let me = backlog(100, 300, 100_000);
+        let me = backlog(if warnings == 0 { scaled(40, 100) } else { 100 }, 300, 100_000);
         let records = me.subscribe(stream.max_in_flight(1)).await;
         let stats = records.stats_handle();
         let keep_all = records.try_collect::<Vec<_>>().map(|kept| kept.map(drop));

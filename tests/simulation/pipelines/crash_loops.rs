@@ -7,10 +7,11 @@ use std::{
 };
 
 use futures::{TryStreamExt, future::try_join};
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::world::{Fate, Program, Shape, Trouble, World};
+use super::pairs::pairs;
 use crate::{
     DeadLetter, Delivery, Health, KinesisError,
     simulation::model::harness::{CapturedLogs, Harness, millis, name, range, reliable, seconds, works},
@@ -42,22 +43,21 @@ async fn finish(world: &Arc<World>, instances: u64, records: usize, poison: &[&s
 // A18
 #[tokio::test(start_paused = true)]
 async fn a_record_that_ends_any_pipeline_is_set_aside() {
-    for shape in Shape::ALL {
-        for (fate, acks_on_drop) in [(Fate::FailsLookup, false), (Fate::FailsLookup, true), (Fate::Aborts, false)] {
-            let world = with_records(Program { acks_on_drop, ..Program::of(shape) }, 300);
-            world.poison(&["a150"], fate);
-            finish(&world, 1, 300, &["a150"]).await;
-            assert!(world.starts() <= STARTS_PER_RECORD, "{:?}, {fate:?}: {}", world.program, world.starts());
-            let reason = "the program ended while it handled the record, in 5 attempts";
-            assert_eq!(lock(&world.state).letters["a150"], reason);
-        }
+    let fates = [(Fate::FailsLookup, false), (Fate::FailsLookup, true), (Fate::Aborts, false)];
+    for (shape, (fate, acks_on_drop)) in pairs(&Shape::ALL, &fates) {
+        let world = with_records(Program { acks_on_drop, ..Program::of(shape) }, 300);
+        world.poison(&["a150"], fate);
+        finish(&world, 1, 300, &["a150"]).await;
+        assert!(world.starts() <= STARTS_PER_RECORD, "{:?}, {fate:?}: {}", world.program, world.starts());
+        let reason = "the program ended while it handled the record, in 5 attempts";
+        assert_eq!(lock(&world.state).letters["a150"], reason);
     }
 }
 
 // A18
 #[tokio::test(start_paused = true)]
 async fn two_such_records_in_a_row_are_set_aside_by_three_instances_on_both_sides_of_a_split() {
-    for shape in [Shape::Loop, Shape::Chunks, Shape::Table, Shape::Archive, Shape::CustomSink] {
+    for shape in sampled(3, [Shape::Loop, Shape::Chunks, Shape::Table, Shape::Archive, Shape::CustomSink]) {
         let world = with_records(Program::of(shape), 100);
         world.harness.kinesis.split("a", ["b", "c"]);
         world.harness.kinesis.put_aggregate("b", 50);
@@ -72,16 +72,18 @@ async fn two_such_records_in_a_row_are_set_aside_by_three_instances_on_both_side
 // A18
 #[tokio::test(start_paused = true)]
 async fn the_record_is_found_far_beyond_the_checkpoint() {
-    let world = with_records(Program { lookup: 0, ..Program::of(Shape::Concurrent) }, 9_000);
-    world.poison(&["a8765"], Fate::Aborts);
-    finish(&world, 1, 9_000, &["a8765"]).await;
+    // The first groups of suspects have 1,024 records.
+    let (records, poison) = scaled((2_200, "a2165"), (9_000, "a8765"));
+    let world = with_records(Program { lookup: 0, ..Program::of(Shape::Concurrent) }, records);
+    world.poison(&[poison], Fate::Aborts);
+    finish(&world, 1, records, &[poison]).await;
     assert!(world.starts() <= STARTS_PER_RECORD, "{}", world.starts());
 }
 
 // A18
 #[tokio::test(start_paused = true)]
 async fn the_search_outlasts_the_throttling_of_large_records() {
-    for shape in [Shape::Loop, Shape::Chunks] {
+    for shape in sampled(2, [Shape::Loop, Shape::Chunks]) {
         let world = World::new(&["a"], Program::of(shape));
         lock(&world.state).quotas = Some(Arc::default());
         (0..3_000).for_each(|_| world.harness.kinesis.put_bytes("a", 5_000));
@@ -98,7 +100,7 @@ async fn a_second_record_is_set_aside_although_the_sink_resumes_at_the_first() {
     world.poison(&["a10", "a9"], Fate::Aborts);
     let test = async {
         assert!(world.has_finished(10, seconds(900)).await);
-        sleep(seconds(600)).await;
+        sleep(seconds(scaled(150, 600))).await;
         world.harness.kinesis.put("a", 5);
         assert!(world.has_finished(15, seconds(900)).await);
     };
@@ -112,7 +114,7 @@ async fn the_first_record_of_a_shard_needs_a_record_of_another_as_evidence() {
     let (world, logs) = (World::new(&["a", "b"], Program::of(Shape::Loop)), CapturedLogs::new());
     world.harness.kinesis.put("a", 10);
     world.poison(&["a0"], Fate::FailsLookup);
-    assert!(!world.supervise(1, world.has_finished(1, seconds(300))).await);
+    assert!(!world.supervise(1, world.has_finished(1, seconds(scaled(200, 300)))).await);
     assert!(!logs.with("this instance knows of no acknowledged record").is_empty());
     world.harness.kinesis.put("b", 1);
     finish(&world, 1, 11, &["a0"]).await;
@@ -129,10 +131,7 @@ async fn no_trouble_of_an_hour_costs_a_dead_letter() {
         Trouble::KilledAtWork(150),
         Trouble::KilledAtWork(350),
     ];
-    for (shape, trouble) in [Shape::Loop, Shape::Chunks, Shape::Folds, Shape::Table]
-        .iter()
-        .flat_map(|shape| troubles.map(|it| (*shape, it)))
-    {
+    for (shape, trouble) in pairs(&[Shape::Loop, Shape::Chunks, Shape::Folds, Shape::Table], &troubles) {
         let world = with_records(Program { lookup: 200, releases: false, ..Program::of(shape) }, 5);
         let test = async {
             sleep(seconds(20)).await;
@@ -149,17 +148,18 @@ async fn no_trouble_of_an_hour_costs_a_dead_letter() {
 // A18, E9
 #[tokio::test(start_paused = true)]
 async fn after_an_outage_many_shards_soon_run_as_usual() {
-    let shards: Vec<String> = (b'a'..=b't').map(|letter| char::from(letter).to_string()).collect();
+    let (last, records, outage) = scaled((b'j', 200, 120), (b't', 500, 300));
+    let shards: Vec<String> = (b'a'..=last).map(|letter| char::from(letter).to_string()).collect();
     let world = World::new(&shards.iter().map(String::as_str).collect::<Vec<_>>(), Program::of(Shape::Chunks));
     for shard in &shards {
-        world.harness.kinesis.put(shard, 500);
+        world.harness.kinesis.put(shard, records);
     }
     world.set_trouble(Trouble::SinkIsDown);
     let test = async {
-        sleep(seconds(300)).await;
+        sleep(seconds(outage)).await;
         world.set_trouble(Trouble::None);
         let since = Instant::now();
-        assert!(world.has_finished(10_000, seconds(60)).await, "after {:?}", since.elapsed());
+        assert!(world.has_finished(shards.len() * records, seconds(60)).await, "after {:?}", since.elapsed());
         sleep(seconds(10)).await;
         assert!(lock(&world.state).last.as_ref().unwrap().1.snapshot().health().is_ok());
     };
@@ -177,7 +177,7 @@ async fn neither_deploys_nor_kills_give_up_a_record_that_is_being_retried() {
         let world = with_records(Program::of(Shape::Loop), 20);
         lock(&world.state).refused.insert("a5".into());
         world.set_trouble(trouble);
-        for _ in 0..20 {
+        for _ in 0..scaled(STARTS_PER_RECORD, 20) {
             world.run_process().await;
         }
         let counted = world.harness.row("a").await.unwrap().crash_loop();
@@ -257,7 +257,7 @@ async fn the_record_is_found_although_its_groups_wait_behind_the_backlog_of_othe
     let shards = ["a", "b", "c", "d", "e", "f"];
     let (harness, letters) = (Harness::new(&shards), Arc::new(Mutex::new(0)));
     for shard in shards {
-        harness.kinesis.put(shard, 10_000);
+        harness.kinesis.put(shard, scaled(3_000, 10_000));
     }
     let run = async |start: usize| {
         let letters = Arc::clone(&letters);

@@ -238,7 +238,10 @@ async fn leftovers_that_fail_again_neither_delay_nor_stop_a_busy_shard() {
 #[tokio::test(start_paused = true)]
 async fn leftovers_that_panic_again_do_not_end_the_program() {
     let stream = as_in_the_readme().max_attempts(100).remember_acks();
-    Deploy { trouble: Trouble::Panics, ends: 118, ..LATE }.play(stream.clone(), stream, 30).await;
+    let stops = scaled(40, LATE.stops);
+    Deploy { trouble: Trouble::Panics, starts: stops + 2, stops, ends: stops - 2, ..LATE }
+        .play(stream.clone(), stream, 30)
+        .await;
 }
 
 // A17, B2
@@ -254,13 +257,14 @@ async fn leftovers_whose_sink_is_unavailable_do_not_use_up_the_probes() {
 // B10
 #[tokio::test(start_paused = true)]
 async fn max_waiting_lets_handle_find_the_other_keys_behind_a_burst() {
-    for (max_waiting, late) in [(None, 190_000..210_000), (Some(10_000), 0..1_500)] {
+    let (burst, other, by_default) = scaled((1_200, "a1200", 10_000..30_000), (3_000, "a3000", 190_000..210_000));
+    for (max_waiting, late) in [(None, by_default), (Some(10_000), 0..1_500)] {
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put_keys("a", &format!("{}y", "x".repeat(3_000)));
+        harness.kinesis.put_keys("a", &format!("{}y", "x".repeat(burst)));
         let records = harness.instance("one").subscribe(horizon().stop_at_tip()).await;
         let called_at = Mutex::new(None);
         let call = async |delivery: &Delivery| {
-            if name(delivery) == "a3000" {
+            if name(delivery) == other {
                 *lock(&called_at) = Some(harness.millis());
             }
             sleep(millis(100)).await;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, sink, stream};
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -104,7 +105,7 @@ fn two_shards() -> Harness {
 /// The records that a new start gets.
 async fn left(harness: &Harness, stream: KinesisStream) -> BTreeSet<String> {
     let mut subscription = harness.instance("next").subscribe(stream).await;
-    names(&within(&mut subscription, seconds(30)).await).into_iter().map(str::to_owned).collect()
+    names(&within(&mut subscription, seconds(scaled(15, 30))).await).into_iter().map(str::to_owned).collect()
 }
 
 async fn assert_nothing_is_lost(harness: &Harness, table: &Table, case: &str) {
@@ -171,7 +172,7 @@ async fn a_service_that_swallows_its_errors_loses_no_record_in_an_outage() {
     let write = async |record: Delivery| {
         if (10_000..70_000).contains(&harness.millis()) { Err(failure()) } else { table.clone().insert(record).await }
     };
-    let records = harness.instance("me").subscribe(reliable()).await.close_on(sleep(seconds(300)));
+    let records = harness.instance("me").subscribe(reliable()).await.close_on(sleep(seconds(scaled(170, 300))));
     let service = records.map_ok(|record| ack_on_drop(write(record)).map(|_| Ok(()))).try_buffer_unordered(64);
     let produce = async {
         for _ in 0..900 {
@@ -209,7 +210,8 @@ async fn neither_an_error_nor_a_cancellation_loses_a_record() {
     let streams: [fn() -> KinesisStream; 3] = [reliable, || reliable().remember_acks(), || reliable().stop_at_tip()];
     let endings = [(Some("a0"), 99_000), (Some("b77"), 99_000), (Some("a119"), 99_000), (None, 700), (None, 2_900)];
     for (number, program) in PROGRAMS.iter().enumerate() {
-        for (stream, (refuses, cancel_at)) in streams.iter().flat_map(|stream| endings.map(|end| (stream, end))) {
+        let cases = streams.iter().flat_map(|stream| endings.map(|end| (stream, end)));
+        for (stream, (refuses, cancel_at)) in sampled(PROGRAMS.len(), cases.skip(scaled(number, 0))) {
             let (harness, table) = (two_shards(), Table { refuses, ..Table::default() });
             let mut subscription = harness.instance("me").subscribe(stream()).await;
             let ended = timeout(millis(cancel_at), program(&mut subscription, table.clone())).await;
@@ -227,7 +229,7 @@ async fn neither_an_error_nor_a_cancellation_loses_a_record() {
 #[tokio::test(start_paused = true)]
 async fn a_graceful_close_and_the_end_of_a_job_repeat_no_record() {
     for (number, program) in PROGRAMS.iter().enumerate() {
-        for is_job in [false, true] {
+        for is_job in sampled(2, [false, true].into_iter().skip(scaled(number % 2, 0))) {
             let (harness, table, logs) = (two_shards(), Table::default(), CapturedLogs::new());
             let instance = harness.instance("me");
             let mut subscription = if is_job {

@@ -9,13 +9,16 @@ use std::{
 };
 
 use futures::{FutureExt, SinkExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
-use kinesis_stream_seeds::{Rng, seeds};
+use kinesis_stream_seeds::{Rng, sampled, seeds};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
 
-use super::steps::{Bucket, Item, Items, Transactions, files, in_chunks, index, items, split, to_end};
+use super::{
+    pairs::pairs,
+    steps::{Bucket, Item, Items, Transactions, files, in_chunks, index, items, split, to_end},
+};
 use crate::{
     AckSet, ChunkStreamExt, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, Outgoing, Subscription,
     TryChunkStreamExt, ack_on_drop,
@@ -159,7 +162,7 @@ const HOLDERS: [fn(Items) -> Items; 7] = [
 // A2
 #[tokio::test(start_paused = true)]
 async fn any_pipeline_that_is_dropped_at_any_time_has_acknowledged_only_what_it_wrote() {
-    for seed in seeds(400) {
+    for seed in sampled(2, seeds(400)) {
         let mut rng = Rng(seed);
         let harness = Harness::new(&["a"]);
         harness.kinesis.put_keys("a", &"klm".repeat(1 + rng.index(40)));
@@ -254,8 +257,8 @@ const DROPS: [fn(Delivery); 3] =
 async fn a_scope_around_a_worker_that_reads_a_channel_warns_stalls_and_acknowledges_nothing() {
     // The larger channel takes the whole backlog before the first drop.
     let cases = [(4, true), (4, false), (1_000, true), (1_000, false)];
-    for ((form, drop_record), (size, is_closed)) in DROPS.iter().enumerate().flat_map(|it| cases.map(|case| (it, case)))
-    {
+    for (form, (size, is_closed)) in pairs(&[0_usize, 1, 2], &cases) {
+        let drop_record = DROPS[form];
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 200);
         let subscription = harness.instance("me").subscribe(horizon().max_in_flight(100)).await;

@@ -7,9 +7,13 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::unfold};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{advance, sleep, timeout};
 
-use super::steps::{index, items, split, to_end};
+use super::{
+    pairs::pairs,
+    steps::{index, items, split, to_end},
+};
 use crate::{
     BatchFailures, DeliveryStreamExt, KinesisError,
     simulation::model::harness::{Harness, horizon, millis, next, seconds},
@@ -37,10 +41,9 @@ async fn parts_written(outage: std::ops::Range<u128>, size: usize, call: u64) ->
 #[tokio::test(start_paused = true)]
 async fn process_finishes_the_parts_after_take_despite_a_short_outage() {
     let mut written = Vec::new();
-    for (size, call) in [(10, 20), (50, 100), (100, 200), (100, 400), (100, 500), (200, 500), (100, 100), (100, 20)] {
-        for start in [0, 100, 500] {
-            written.push((size, call, start, parts_written(start..start + 800, size, call).await));
-        }
+    let calls = [(10, 20), (50, 100), (100, 200), (100, 400), (100, 500), (200, 500), (100, 100), (100, 20)];
+    for ((size, call), start) in pairs(&calls, &[0_u128, 100, 500]) {
+        written.push((size, call, start, parts_written(start..start + 800, size, call).await));
     }
     assert!(written.iter().all(|row| row.3 == 1_000), "{written:?}");
 }
@@ -48,7 +51,7 @@ async fn process_finishes_the_parts_after_take_despite_a_short_outage() {
 // A7
 #[tokio::test(start_paused = true)]
 async fn a_stream_becomes_idle_although_some_records_always_time_out() {
-    for limit in [1, 5, 10, 30] {
+    for limit in sampled(3, [1, 5, 10, 30]) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 100);
         let records = items(harness.instance("me").subscribe(horizon()).await);

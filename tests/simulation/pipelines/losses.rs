@@ -5,6 +5,7 @@ use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::{
+    pairs::pairs,
     steps::{items, tally, to_end},
     targets::Target,
 };
@@ -192,26 +193,24 @@ async fn a_recreation_precedes_the_records_and_is_reported_until_the_old_rows_ar
 #[tokio::test(start_paused = true)]
 async fn an_exactly_once_sink_gets_one_loss_and_all_that_is_kept() {
     let mut wrong = Vec::new();
-    for loss in [Loss::Expiry, Loss::Split, Loss::TwoSplits] {
-        for is_job in [true, false] {
-            for (kind, target) in sampled(3, Target::all().into_iter().enumerate()) {
-                let harness = Harness::new(&["a", "z"]);
-                harness.kinesis.put("a", 5);
-                to_end(target.run(&harness, horizon().stop_at_tip(), items)).await.unwrap();
-                let expected = [range("a", 0..5), loss.happen(&harness)];
-                let mut losses = Vec::new();
-                for start in 0..3 {
-                    let stream = if is_job { horizon().stop_at_tip() } else { horizon() };
-                    let for_a_minute = |records: Subscription| items(records.close_on(sleep(seconds(60))));
-                    let result = to_end(target.run(&harness, stream, for_a_minute)).await;
-                    losses.push(result.err().map(|error| error.class()));
-                    if (is_job || start > 0) && target.tally(&expected).await != tally(&[], &[]) {
-                        wrong.push(format!("{loss:?}, sink {kind}, job: {is_job}: the rows after start {start}"));
-                    }
+    for (loss, is_job) in pairs(&[Loss::Expiry, Loss::Split, Loss::TwoSplits], &[true, false]) {
+        for (kind, target) in sampled(3, Target::all().into_iter().enumerate()) {
+            let harness = Harness::new(&["a", "z"]);
+            harness.kinesis.put("a", 5);
+            to_end(target.run(&harness, horizon().stop_at_tip(), items)).await.unwrap();
+            let expected = [range("a", 0..5), loss.happen(&harness)];
+            let mut losses = Vec::new();
+            for start in 0..3 {
+                let stream = if is_job { horizon().stop_at_tip() } else { horizon() };
+                let for_a_minute = |records: Subscription| items(records.close_on(sleep(seconds(60))));
+                let result = to_end(target.run(&harness, stream, for_a_minute)).await;
+                losses.push(result.err().map(|error| error.class()));
+                if (is_job || start > 0) && target.tally(&expected).await != tally(&[], &[]) {
+                    wrong.push(format!("{loss:?}, sink {kind}, job: {is_job}: the rows after start {start}"));
                 }
-                if losses != [Some(ErrorClass::Loss), None, None] {
-                    wrong.push(format!("{loss:?}, sink {kind}, job: {is_job}: {losses:?}"));
-                }
+            }
+            if losses != [Some(ErrorClass::Loss), None, None] {
+                wrong.push(format!("{loss:?}, sink {kind}, job: {is_job}: {losses:?}"));
             }
         }
     }

@@ -135,12 +135,12 @@ fn ends_with(oracle: &Outcome, ours: &Outcome, ending: Ending, event: Event) -> 
 #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
 async fn compare(event: Event) {
     let mut failures = Vec::new();
-    // Slow calls and failures each sample half of the combinators, and each event pairs them with other endings.
+    // Each event samples half of the combinators, and pairs them with other endings.
     let endings_of_each = scaled(1, Ending::OURS.len());
     let (first, step) = match event {
         Event::SlowCalls => (0, 2),
         Event::Failure => (scaled(1, 0), 2),
-        Event::Stop => (0, 1),
+        Event::Stop => (0, 2),
     };
     for (row, &combinator) in sampled(step, &COMBINATORS[first..]).enumerate() {
         let (name, kind, _) = combinator;

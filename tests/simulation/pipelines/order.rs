@@ -5,7 +5,10 @@ use std::{cell::RefCell, collections::BTreeMap, convert::Infallible, future::rea
 use futures::{FutureExt, SinkExt, StreamExt, TryStreamExt, channel::mpsc};
 use tokio::time::{Instant, sleep};
 
-use super::steps::{Item, Items, index, items, look_up, run_for, split, to_end};
+use super::{
+    pairs::pairs,
+    steps::{Item, Items, index, items, look_up, run_for, split, to_end},
+};
 use crate::{
     Batch, BatchFailures, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, SinkPosition,
     TryChunkStreamExt,
@@ -49,41 +52,40 @@ const FAILURES: [Failure; 5] = [
 // A12, B17
 #[tokio::test(start_paused = true)]
 async fn each_shard_is_written_in_order_through_retries() {
-    for ending in [Ending::Chunks, Ending::Process, Ending::ProcessUnderResumeFrom] {
-        for (kind, failure) in FAILURES.into_iter().enumerate() {
-            let harness = Harness::new(&SHARDS);
-            let (calls, written) = (RefCell::new(0), RefCell::new(Vec::new()));
-            let write = async |rows: Arc<Batch<String>>| {
-                sleep(millis(10)).await;
-                let call = calls.replace_with(|calls| *calls + 1);
-                let has_bad_row = rows.iter().any(|row| row.payload() == "b150" && row.attempt() < 3);
-                let (len, answer) = match call {
-                    2..5 => failure(&rows),
-                    _ if has_bad_row => (0, Err(anyhow::anyhow!("a row violates a constraint"))),
-                    _ => (rows.len(), Ok(BatchFailures::none())),
-                };
-                written.borrow_mut().extend(rows.payloads().take(len).cloned());
-                answer
+    let failures: Vec<_> = FAILURES.into_iter().enumerate().collect();
+    for (ending, (kind, failure)) in
+        pairs(&[Ending::Chunks, Ending::Process, Ending::ProcessUnderResumeFrom], &failures)
+    {
+        let harness = Harness::new(&SHARDS);
+        let (calls, written) = (RefCell::new(0), RefCell::new(Vec::new()));
+        let write = async |rows: Arc<Batch<String>>| {
+            sleep(millis(10)).await;
+            let call = calls.replace_with(|calls| *calls + 1);
+            let has_bad_row = rows.iter().any(|row| row.payload() == "b150" && row.attempt() < 3);
+            let (len, answer) = match call {
+                2..5 => failure(&rows),
+                _ if has_bad_row => (0, Err(anyhow::anyhow!("a row violates a constraint"))),
+                _ => (rows.len(), Ok(BatchFailures::none())),
             };
-            let stream = match ending {
-                Ending::Chunks | Ending::Process => horizon(),
-                Ending::ProcessUnderResumeFrom => {
-                    horizon().resume_from(async |_, _| Ok::<_, Infallible>(None::<SinkPosition>))
-                }
-            };
-            let rows = reordered(backlog(&harness, stream).await);
-            let pipeline = match ending {
-                Ending::Chunks => {
-                    rows.resequence().try_chunks_timeout(50, millis(50)).process_chunks(write).boxed_local()
-                }
-                Ending::Process => rows.resequence().batches(50).unwrap().process(8, write).boxed_local(),
-                Ending::ProcessUnderResumeFrom => rows.batches(50).unwrap().process(8, write).boxed_local(),
-            };
-            to_end(pipeline).await.unwrap();
-            for shard in SHARDS {
-                let rows: Vec<_> = written.borrow().iter().filter(|row| row.starts_with(shard)).cloned().collect();
-                assert_eq!(rows, range(shard, 0..200), "{ending:?}, failure {kind}");
+            written.borrow_mut().extend(rows.payloads().take(len).cloned());
+            answer
+        };
+        let stream = match ending {
+            Ending::Chunks | Ending::Process => horizon(),
+            Ending::ProcessUnderResumeFrom => {
+                horizon().resume_from(async |_, _| Ok::<_, Infallible>(None::<SinkPosition>))
             }
+        };
+        let rows = reordered(backlog(&harness, stream).await);
+        let pipeline = match ending {
+            Ending::Chunks => rows.resequence().try_chunks_timeout(50, millis(50)).process_chunks(write).boxed_local(),
+            Ending::Process => rows.resequence().batches(50).unwrap().process(8, write).boxed_local(),
+            Ending::ProcessUnderResumeFrom => rows.batches(50).unwrap().process(8, write).boxed_local(),
+        };
+        to_end(pipeline).await.unwrap();
+        for shard in SHARDS {
+            let rows: Vec<_> = written.borrow().iter().filter(|row| row.starts_with(shard)).cloned().collect();
+            assert_eq!(rows, range(shard, 0..200), "{ending:?}, failure {kind}");
         }
     }
 }

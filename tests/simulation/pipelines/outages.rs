@@ -203,7 +203,7 @@ async fn play(mut rng: Rng) {
 // B2, B3, A15
 #[test]
 fn any_outage_costs_no_dead_letter_and_any_bad_record_one() {
-    for seed in sampled(2, seeds(40)) {
+    for seed in sampled(4, seeds(40)) {
         let _names = ReplayHint(seed);
         Builder::new_current_thread().enable_all().start_paused(true).build().unwrap().block_on(play(Rng(seed)));
     }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep, timeout};
 
 use super::steps::{
@@ -308,7 +309,7 @@ async fn the_panic_goes_on_once_every_record_panics() {
     thread_local!(static IS_BROKEN: Cell<bool> = const { Cell::new(false) });
     let breaks = |index| IS_BROKEN.replace(IS_BROKEN.get() || index >= 50) || index >= 50;
     let logs = CapturedLogs::new();
-    for function in FUNCTIONS {
+    for function in sampled(4, FUNCTIONS) {
         let (backfill, said) = (Backfill::new(), logs.with("the process is broken").len());
         IS_BROKEN.set(false);
         let ended = backfill.run_within(seconds(200), function, limited(), breaks).await;

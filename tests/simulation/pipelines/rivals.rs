@@ -33,7 +33,7 @@ async fn two_deploys_that_overlap_three_minutes_apart_end_no_process() {
     let mut errors = Vec::new();
     // The seconds without records. A process notices the last claim of its predecessor only at the next record.
     for lull in sampled(3, [30..190, 0..0, 24..88]) {
-        for (kind, target) in Target::of_the_library().into_iter().enumerate() {
+        for (kind, target) in sampled(2, Target::of_the_library().into_iter().enumerate()) {
             let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
             let busy: Vec<u64> = (0..240).filter(|second| !lull.contains(second)).collect();
             let traffic = async {

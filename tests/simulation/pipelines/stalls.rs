@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, future::join, stream};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep};
 use tracing::Level;
 
@@ -81,7 +81,7 @@ async fn an_error_of_the_insert_is_logged_at_once_and_stalls_the_health() {
     let script = async {
         let samples = health_for(1, &stats).await;
         assert_one_line(&logs, "an attempt failed", &["shard=a", "not a number"]);
-        [samples, health_for(599, &stats).await].concat()
+        [samples, health_for(scaled(149, 599), &stats).await].concat()
     };
     assert_stalled(&during(table.write(items, insert), script).await, "not a number");
     assert_one_line(&logs, "the shard is stalled", &["shard=a", "sequence_number=a5", "not a number"]);
@@ -182,12 +182,13 @@ async fn a_failure_is_reported_while_its_lease_changes_hands_and_not_after_the_c
 async fn a_record_that_keeps_failing_is_found_behind_a_slow_one_and_among_successes() {
     let verdicts: [fn(Item); 4] =
         [Item::nack, drop, |item| item.nack_after(seconds(2)), |item| item.unavailable("no such customer")];
+    let time = scaled(45, 120);
     for verdict in verdicts {
         let harness = Harness::new(&["a"]);
         let (items, stats) = subscribe(&harness, &["a"], 10, horizon()).await;
         let items = look_up(items, 64, |item| seconds(if index(item) == 0 { 200 } else { 0 }));
         let acks = take_out(items, |item| index(item) == 5, verdict).map_ok(Item::ack).try_collect::<()>();
-        let script = join(produce(&harness, "a", 1_200, seconds(1)), health_for(120, &stats));
+        let script = join(produce(&harness, "a", 10 * time, seconds(1)), health_for(time, &stats));
         let ((), samples) = during(acks, script).await;
         assert_eq!(samples[29..].iter().find(|health| !health.starts_with("stalled")), None);
     }
@@ -261,7 +262,8 @@ async fn shards_that_queue_for_a_slow_exactly_once_sink_raise_no_alarm() {
 // L10
 #[tokio::test(start_paused = true)]
 async fn a_batch_a_chunk_or_an_archive_within_its_wait_raises_no_alarm() {
-    const WAIT: Duration = Duration::from_mins(10);
+    // A record without such a wait is a stall after five minutes.
+    let (wait, watched) = scaled((seconds(320), 340), (Duration::from_mins(10), 650));
     for adapter in sampled(2, ["batches", "chunks", "archive"]) {
         let (harness, logs, sink) = (Harness::new(&["a"]), CapturedLogs::new(), Sink::default());
         let archive = Bucket::default().archive();
@@ -270,16 +272,16 @@ async fn a_batch_a_chunk_or_an_archive_within_its_wait_raises_no_alarm() {
         let pipeline = async {
             match adapter {
                 "batches" => {
-                    items.batches(500)?.max_wait(WAIT).process(1, |batch| write(&sink, &batch)).in_order().await
+                    items.batches(500)?.max_wait(wait).process(1, |batch| write(&sink, &batch)).in_order().await
                 }
                 "chunks" => {
-                    let chunks = items.try_chunks_timeout(500, WAIT).map_ok(|chunk| stream::iter(chunk).map(Ok));
+                    let chunks = items.try_chunks_timeout(500, wait).map_ok(|chunk| stream::iter(chunk).map(Ok));
                     into_table(chunks.try_flatten().boxed(), 10, &sink).await
                 }
-                _ => archive.write(items, files(WAIT.as_secs())).await,
+                _ => archive.write(items, files(wait.as_secs())).await,
             }
         };
-        assert_never_stalled(&during(pipeline, health_for(650, &stats)).await, &logs);
+        assert_never_stalled(&during(pipeline, health_for(watched, &stats)).await, &logs);
         assert_eq!(harness.checkpoint("a").await, "after a9", "{adapter}");
     }
 }
@@ -388,7 +390,7 @@ async fn only_an_inferred_outage_names_bad_records_as_its_other_cause() {
 
 const STEPS_THAT_RETRY_PARTS: [&str; 4] = ["handle", "map_retrying", "process", "in_order"];
 
-/// The health at each of 120 seconds, while a step works on records of 1,500 parts with calls of 1 s. `failures` says
+/// The health at each second, while a step works on records of 1,500 parts with calls of 1 s. `failures` says
 /// how often the part with a number fails.
 async fn health_with_parts(step: &str, failures: fn(usize) -> usize) -> Vec<String> {
     let (harness, calls) = (Harness::new(&["a"]), Mutex::new(BTreeMap::new()));
@@ -410,7 +412,7 @@ async fn health_with_parts(step: &str, failures: fn(usize) -> usize) -> Vec<Stri
             _ => parts.batches(32)?.process(1, async |batch| call(batch.deliveries()).await).in_order().await,
         }
     };
-    let samples = during(pipeline, health_for(120, &stats)).await;
+    let samples = during(pipeline, health_for(scaled(60, 120), &stats)).await;
     // The tasks end before the captured logs, whose spans they hold.
     sleep(seconds(1)).await;
     samples

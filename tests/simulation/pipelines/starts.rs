@@ -12,8 +12,11 @@ use futures::{
 use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
-use super::steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, kill_after, take_out, to_end};
 use super::targets::{Target, forgetting, plain};
+use super::{
+    pairs::pairs,
+    steps::{Bucket, EACH_ONCE, Item, Items, Transactions, index, items, kill_after, take_out, to_end},
+};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError, KinesisPosition, KinesisStream, SinkPosition, Subscription,
     error::chain::ErrorChain,
@@ -253,16 +256,15 @@ async fn an_error_that_waits_in_a_buffer_or_a_channel_before_it_ends_the_start_s
         |items| through_channel(as_text(items)),
     ];
     let mut wrong = Vec::new();
-    for (pipeline, steps) in pipelines.into_iter().enumerate() {
-        for (kind, target) in Target::all().into_iter().enumerate() {
-            let harness = Harness::new(&["a"]);
-            harness.kinesis.put("a", 26);
-            let refuse = |items| take_out(steps(items), |item| index(item) == 5, |item| item.reject("malformed"));
-            target.serve(&harness, horizon(), || (), refuse).await.unwrap_err();
-            sleep(seconds(60)).await;
-            target.serve(&harness, horizon(), || (), plain).await.unwrap();
-            wrong.extend((target.tally(&[range("a", 0..26)]).await != EACH_ONCE).then_some((pipeline, kind)));
-        }
+    for (pipeline, kind) in pairs::<usize, _>(&[0, 1, 2, 3], &Target::KINDS) {
+        let (steps, target) = (pipelines[pipeline], Target::of_kind(kind));
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 26);
+        let refuse = |items| take_out(steps(items), |item| index(item) == 5, |item| item.reject("malformed"));
+        target.serve(&harness, horizon(), || (), refuse).await.unwrap_err();
+        sleep(seconds(60)).await;
+        target.serve(&harness, horizon(), || (), plain).await.unwrap();
+        wrong.extend((target.tally(&[range("a", 0..26)]).await != EACH_ONCE).then_some((pipeline, kind)));
     }
     assert_eq!(wrong, []);
 }
@@ -364,7 +366,7 @@ async fn a_stream_without_rows_costs_the_sink_at_most_one_write_a_minute() {
 // Z1, R14
 #[tokio::test(start_paused = true)]
 async fn a_record_that_follows_a_quiet_stretch_is_written_once_although_its_checkpoint_is_not_stored() {
-    for (kind, target) in Target::all().into_iter().enumerate() {
+    for (kind, target) in sampled(3, Target::all().into_iter().enumerate()) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         let script = async {
@@ -454,27 +456,27 @@ async fn at_least_once() -> Harness {
 // Z1, R12
 #[tokio::test(start_paused = true)]
 async fn a_sink_adopts_the_checkpoints_of_its_consumer() {
-    for stream in [horizon, latest] {
-        for (kind, target) in Target::all().into_iter().enumerate() {
-            let harness = at_least_once().await;
-            harness.kinesis.put("c", 2);
-            let with_sub_sequence = |item: Item| {
-                let sub = item.extended_sequence_number().sub_sequence_number();
-                item.map(|name| format!("{name}:{sub}"))
-            };
-            let steps = |items: Items| items.map_ok(with_sub_sequence).boxed();
-            let adopting = || stream().adopt_checkpoints();
-            // The sink keeps what it has adopted, also if no row follows and the setting or the leases are gone.
-            let paused = |subscription: Subscription| {
-                subscription.pauser().pause();
-                items(subscription.close_on(sleep(seconds(30))))
-            };
-            to_end(target.run(&harness, adopting(), paused)).await.unwrap();
-            let later = if kind < 2 { forgetting(&harness) } else { harness };
-            target.serve(&later, stream(), || (), steps).await.unwrap();
-            let expected = ["b10:1", "b10:2", "c0:0", "c1:0"].map(String::from).to_vec();
-            assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {:?}", stream());
-        }
+    let streams: [fn() -> KinesisStream; 2] = [horizon, latest];
+    for (stream, kind) in pairs(&streams, &Target::KINDS) {
+        let target = Target::of_kind(kind);
+        let harness = at_least_once().await;
+        harness.kinesis.put("c", 2);
+        let with_sub_sequence = |item: Item| {
+            let sub = item.extended_sequence_number().sub_sequence_number();
+            item.map(|name| format!("{name}:{sub}"))
+        };
+        let steps = |items: Items| items.map_ok(with_sub_sequence).boxed();
+        let adopting = || stream().adopt_checkpoints();
+        // The sink keeps what it has adopted, also if no row follows and the setting or the leases are gone.
+        let paused = |subscription: Subscription| {
+            subscription.pauser().pause();
+            items(subscription.close_on(sleep(seconds(30))))
+        };
+        to_end(target.run(&harness, adopting(), paused)).await.unwrap();
+        let later = if kind < 2 { forgetting(&harness) } else { harness };
+        target.serve(&later, stream(), || (), steps).await.unwrap();
+        let expected = ["b10:1", "b10:2", "c0:0", "c1:0"].map(String::from).to_vec();
+        assert_eq!(target.tally(&[expected]).await, EACH_ONCE, "{kind}, {:?}", stream());
     }
 }
 
@@ -601,31 +603,31 @@ async fn a_wiped_sink_is_filled_again_although_a_parent_had_ended_before_the_ado
 async fn a_sink_that_has_lost_what_followed_the_adoption_skips_nothing() {
     let streams: [fn() -> KinesisStream; 3] =
         [|| horizon().adopt_checkpoints(), || latest().adopt_checkpoints(), latest];
-    for (stream, splits) in streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)]) {
-        for (kind, target) in Target::all().into_iter().enumerate() {
-            let (harness, restored) = (Harness::new(&["a"]), target.backup());
-            harness.kinesis.put("a", 10);
-            let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
-            old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
-            sleep(seconds(5)).await;
-            harness.kinesis.put("a", 10);
-            if splits {
-                harness.kinesis.split("a", ["b", "c"]);
-            }
-            target.serve(&harness, stream().adopt_checkpoints(), || (), plain).await.unwrap();
-            for start in 0..3 {
-                if start == 2 && !splits {
-                    // A start that would fill the sink again leaves the evidence, as long as it writes nothing.
-                    let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing"))));
-                    restored.serve(&harness, horizon(), || (), |items| fail(items).boxed()).await.unwrap_err();
-                }
-                let failed = restored.serve(&harness, stream(), || (), plain).await;
-                let is_refused = failed.as_ref().is_err_and(|error| error.to_string().contains("restored"));
-                assert!(is_refused, "{kind}, start {start}, splits: {splits}, {:?}: {failed:?}", stream());
-            }
-            restored.serve(&harness, horizon(), || (), plain).await.unwrap();
-            assert_eq!(restored.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{kind}");
+    let cases: Vec<_> = streams.into_iter().flat_map(|stream| [(stream, false), (stream, true)]).collect();
+    for ((stream, splits), kind) in pairs(&cases, &Target::KINDS) {
+        let target = Target::of_kind(kind);
+        let (harness, restored) = (Harness::new(&["a"]), target.backup());
+        harness.kinesis.put("a", 10);
+        let old = harness.instance("old").subscribe(horizon().stop_at_tip()).await;
+        old.map_ok(Delivery::ack).try_collect::<()>().await.unwrap();
+        sleep(seconds(5)).await;
+        harness.kinesis.put("a", 10);
+        if splits {
+            harness.kinesis.split("a", ["b", "c"]);
         }
+        target.serve(&harness, stream().adopt_checkpoints(), || (), plain).await.unwrap();
+        for start in 0..3 {
+            if start == 2 && !splits {
+                // A start that would fill the sink again leaves the evidence, as long as it writes nothing.
+                let fail = |items: Items| items.and_then(|_| ready(Err(KinesisError::invalid("table", "missing"))));
+                restored.serve(&harness, horizon(), || (), |items| fail(items).boxed()).await.unwrap_err();
+            }
+            let failed = restored.serve(&harness, stream(), || (), plain).await;
+            let is_refused = failed.as_ref().is_err_and(|error| error.to_string().contains("restored"));
+            assert!(is_refused, "{kind}, start {start}, splits: {splits}, {:?}: {failed:?}", stream());
+        }
+        restored.serve(&harness, horizon(), || (), plain).await.unwrap();
+        assert_eq!(restored.tally(&[range("a", 0..20)]).await, EACH_ONCE, "{kind}");
     }
 }
 
@@ -644,25 +646,24 @@ async fn with_checkpoint() -> Harness {
 async fn a_users_sink_that_has_had_no_rows_starts_again_at_its_first_checkpoint() {
     let ago = || latest().initial_position(KinesisPosition::ago(seconds(10)));
     // A long run leaves a quiet mark.
-    for (stream, lasts) in sampled(3, [latest, ago].into_iter().flat_map(|stream| [(stream, 10), (stream, 200)])) {
-        for arrivals in [[5, 5, 0, 5], [0, 5, 5, 5]] {
-            let harness = with_checkpoint().await;
-            let mut tip = 10;
-            for records in arrivals {
-                harness.kinesis.put("a", records);
-                tip += records;
-                let stream = stream().resume_from(|_, _| ready(Ok::<Option<SinkPosition>, KinesisError>(None)));
-                let subscription = harness.instance(&harness.millis().to_string()).subscribe(stream).await;
-                let batches = items(subscription.close_on(sleep(seconds(lasts)))).batches(100).unwrap();
-                let seen = Mutex::new(Vec::new());
-                let without_rows = batches.process(4, |batch| {
-                    seen.lock().unwrap().extend(batch.iter().map(|item| item.payload().clone()));
-                    ready(Ok::<_, KinesisError>(()))
-                });
-                to_end(without_rows.in_order()).await.unwrap();
-                assert_eq!(*seen.lock().unwrap(), range("a", 10..tip), "{lasts} s, {arrivals:?}");
-                sleep(seconds(5)).await;
-            }
+    let runs: Vec<_> = sampled(3, [latest, ago].into_iter().flat_map(|stream| [(stream, 10), (stream, 200)])).collect();
+    for ((stream, lasts), arrivals) in pairs(&runs, &[[5, 5, 0, 5], [0, 5, 5, 5]]) {
+        let harness = with_checkpoint().await;
+        let mut tip = 10;
+        for records in arrivals {
+            harness.kinesis.put("a", records);
+            tip += records;
+            let stream = stream().resume_from(|_, _| ready(Ok::<Option<SinkPosition>, KinesisError>(None)));
+            let subscription = harness.instance(&harness.millis().to_string()).subscribe(stream).await;
+            let batches = items(subscription.close_on(sleep(seconds(lasts)))).batches(100).unwrap();
+            let seen = Mutex::new(Vec::new());
+            let without_rows = batches.process(4, |batch| {
+                seen.lock().unwrap().extend(batch.iter().map(|item| item.payload().clone()));
+                ready(Ok::<_, KinesisError>(()))
+            });
+            to_end(without_rows.in_order()).await.unwrap();
+            assert_eq!(*seen.lock().unwrap(), range("a", 10..tip), "{lasts} s, {arrivals:?}");
+            sleep(seconds(5)).await;
         }
     }
 }
@@ -738,18 +739,18 @@ async fn what_a_sink_has_of_a_deleted_stream_finishes_no_parent_in_the_new_one()
 #[tokio::test(start_paused = true)]
 async fn a_sink_without_a_position_goes_back_to_the_start_of_a_recreated_stream() {
     let ago = || hiding_losses().initial_position(KinesisPosition::ago(seconds(10)));
-    for stream in [hiding_losses, ago] {
-        for (kind, target) in Target::all().into_iter().enumerate() {
-            let harness = Harness::new(&["a"]);
-            let without_position = target.backup();
-            target.serve(&harness, stream(), || (), plain).await.unwrap();
-            harness.kinesis.recreate(&["a"]);
-            harness.kinesis.put("a", 10);
-            for sink in [target, without_position] {
-                sleep(seconds(60)).await;
-                sink.serve(&harness, stream(), || (), plain).await.unwrap();
-                assert_eq!(sink.tally(&[range("a'", 0..10)]).await, EACH_ONCE, "{kind}, {:?}", stream());
-            }
+    let streams: [fn() -> KinesisStream; 2] = [hiding_losses, ago];
+    for (stream, kind) in pairs(&streams, &Target::KINDS) {
+        let target = Target::of_kind(kind);
+        let harness = Harness::new(&["a"]);
+        let without_position = target.backup();
+        target.serve(&harness, stream(), || (), plain).await.unwrap();
+        harness.kinesis.recreate(&["a"]);
+        harness.kinesis.put("a", 10);
+        for sink in [target, without_position] {
+            sleep(seconds(60)).await;
+            sink.serve(&harness, stream(), || (), plain).await.unwrap();
+            assert_eq!(sink.tally(&[range("a'", 0..10)]).await, EACH_ONCE, "{kind}, {:?}", stream());
         }
     }
 }
@@ -758,7 +759,7 @@ async fn a_sink_without_a_position_goes_back_to_the_start_of_a_recreated_stream(
 #[tokio::test(start_paused = true)]
 async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before_it() {
     for (recreates, stops_after) in
-        sampled(3, [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25))))
+        sampled(5, [false, true].into_iter().flat_map(|all| (0..20).map(move |step| (all, step * 25))))
     {
         let (harness, target) = (Harness::new(&["a", "b"]), Target::Table(Sink::default()));
         let kinesis = &harness.kinesis;
@@ -794,7 +795,7 @@ async fn a_parent_without_a_state_is_read_although_a_start_has_ended_just_before
 async fn a_shard_whose_end_is_in_the_sink_stays_finished_although_a_start_is_killed_before_its_row_has_that_end() {
     // The row is new, or has the checkpoint of a run that has stopped amid the shard.
     let scenes = [false, true].into_iter().flat_map(|keeps_row| (10..60).step_by(5).map(move |at| (keeps_row, at)));
-    for scene @ (keeps_row, killed_at) in scenes {
+    for scene @ (keeps_row, killed_at) in sampled(3, scenes) {
         let (harness, bucket) = (Harness::new(&["a"]), Bucket::default());
         let (kinesis, target) = (&harness.kinesis, Target::Archive(bucket.clone()));
         let first = if keeps_row { &harness } else { &forgetting(&harness) };

@@ -3,6 +3,7 @@
 use std::future::ready;
 
 use futures::TryStreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::steps::{
@@ -83,13 +84,13 @@ async fn a_record_with_more_parts_than_a_batch_holds_is_stored_whole() {
 // Z5, A11
 #[tokio::test(start_paused = true)]
 async fn batches_by_key_are_stored_once() {
-    let mut tallies = Vec::new();
+    let (mut tallies, records) = (Vec::new(), scaled(1_200, 2_400));
     // One record in so many has the other key.
     for share in [2, 10] {
-        let (items, sink) = backlog(2_400).await;
+        let (items, sink) = backlog(records).await;
         let batches = items.batches(500).unwrap().group_by(2, move |item| index(item).is_multiple_of(share));
         to_end(batches.process(8, |batch| write(&sink, &batch)).in_order()).await.unwrap();
-        tallies.push(tally(&sink.rows(), &range("a", 0..2_400)));
+        tallies.push(tally(&sink.rows(), &range("a", 0..records)));
     }
     assert_eq!(tallies, [EACH_ONCE; 2]);
 }

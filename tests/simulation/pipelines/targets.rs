@@ -24,6 +24,12 @@ pub(super) enum Target {
 }
 
 impl Target {
+    pub(super) const KINDS: [usize; 4] = [0, 1, 2, 3];
+
+    pub(super) fn of_kind(kind: usize) -> Self {
+        Self::all().into_iter().nth(kind).unwrap()
+    }
+
     pub(super) fn all() -> [Self; 4] {
         let ([table, archive], [user, without_epochs]) = (Self::of_the_library(), Self::of_users());
         [table, archive, user, without_epochs]

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, panic::resume_unwind, sync::Mutex};
 
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::steps::{Item, Items, Transactions, index, items};
@@ -59,7 +60,7 @@ async fn records_that_panic_hold_their_shard_up_only_for_their_attempts() {
         (&[4, 5, 6], 1, 0, 50),
     ];
     let mut late = Vec::new();
-    for row @ (bad, batch_size, later, limit) in table {
+    for row @ (bad, batch_size, later, limit) in sampled(4, table) {
         let time = time_to_pass(bad, batch_size, later).await;
         if time > limit {
             late.push(format!("{row:?}: {time} s"));

@@ -115,6 +115,6 @@ fn any_fleet_sets_aside_only_the_records_that_end_it() {
         let panic = catch_unwind(run).err()?;
         Some(format!("seed {seed}: {}", panic.downcast_ref::<String>().map_or("a panic", String::as_str)))
     };
-    let failures: Vec<String> = sampled(2, seeds(200)).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(7, seeds(200)).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }

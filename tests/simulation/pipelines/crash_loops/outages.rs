@@ -3,6 +3,7 @@
 use std::{future::ready, sync::Mutex};
 
 use futures::future::join;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -19,7 +20,7 @@ use crate::{
 // A18, B3
 #[tokio::test(start_paused = true)]
 async fn a_probe_that_the_program_ignores_does_not_hide_an_outage() {
-    for shape in [Shape::Loop, Shape::Concurrent, Shape::Handle] {
+    for shape in sampled(2, [Shape::Loop, Shape::Concurrent, Shape::Handle]) {
         let world = with_records(Program { ignores: true, ..Program::of(shape) }, 5);
         let test = async {
             sleep(seconds(20)).await;
@@ -36,7 +37,7 @@ async fn a_probe_that_the_program_ignores_does_not_hide_an_outage() {
 // A18, B3
 #[tokio::test(start_paused = true)]
 async fn a_check_whose_first_call_fails_at_each_start_does_not_hide_a_record_that_ends_the_program() {
-    for shape in [Shape::Loop, Shape::Handle, Shape::CustomSink] {
+    for shape in sampled(2, [Shape::Loop, Shape::Handle, Shape::CustomSink]) {
         let world = with_records(Program::of(shape), 300);
         lock(&world.state).cold_checks = 1;
         world.poison(&["a150"], Fate::Aborts);
@@ -57,8 +58,9 @@ async fn delay_after_outage(kills: u64) -> u128 {
         lock(&delays).extend((put_at >= 130_000).then(|| harness.millis() - put_at));
         Ok::<_, &str>(())
     };
+    let (rounds, ends, measured) = scaled((800, 180, 600), (1_250, 270, 2_400));
     let produce = async {
-        for _ in 0..1_250 {
+        for _ in 0..rounds {
             for shard in SHARDS {
                 harness.kinesis.put(shard, 1);
             }
@@ -70,12 +72,12 @@ async fn delay_after_outage(kills: u64) -> u128 {
             let instance = harness.instance(&process.to_string());
             let stream = reliable().dead_letter("dead").sink_check(move || ready(state()));
             let handled = items(instance.subscribe(stream).await).handle(64, write).into_future();
-            kill_after(if process < kills { 22 } else { 270 - 22 * kills }, &instance, handled).await;
+            kill_after(if process < kills { 22 } else { ends - 22 * kills }, &instance, handled).await;
         }
     };
     Box::pin(join(consume, produce)).await;
     let mut delays = delays.into_inner().unwrap();
-    assert_eq!((delays.len(), harness.kinesis.written().len()), (2_400, 0));
+    assert_eq!((delays.len(), harness.kinesis.written().len()), (measured, 0));
     delays.sort_unstable();
     delays[delays.len() * 99 / 100]
 }

@@ -155,7 +155,7 @@ async fn each_ending_stops_in_each_way_and_loses_nothing() {
         }
     }
     let mut failures = Vec::new();
-    for case in sampled(7, cases) {
+    for case in sampled(17, cases) {
         if let Err(failure) = Box::pin(case.play()).await {
             failures.push(format!("{case:?}: {failure}"));
         }
