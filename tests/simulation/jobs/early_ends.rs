@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::{SinkExt, StreamExt, TryStreamExt, stream};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -18,7 +19,10 @@ use crate::{
             put_service::{Outcome, PutService},
             script::{Fault, Rule},
         },
-        pipelines::steps::{Item, index, items, look_up},
+        pipelines::{
+            pairs::pairs,
+            steps::{Item, index, items, look_up},
+        },
     },
     subscription::{signals::ShutdownListener, start::start},
 };
@@ -26,7 +30,7 @@ use crate::{
 // B6, L9
 #[tokio::test(start_paused = true)]
 async fn a_signal_is_an_error_after_the_records_in_flight_are_finished() {
-    for (ending, write_time) in ENDINGS.into_iter().flat_map(|ending| [(ending, 10), (ending, 2_000)]) {
+    for (ending, write_time) in pairs(&ENDINGS, &[10, 2_000]) {
         let harness = Harness::new(&["a", "b"]);
         harness.kinesis.put("a", 1_000);
         harness.kinesis.put("b", 707);
@@ -122,9 +126,7 @@ async fn a_close_of_a_service_is_no_error() {
 // B6, L9
 #[tokio::test(start_paused = true)]
 async fn a_deadline_ends_a_job_whose_sink_or_stream_stays_down() {
-    for (ending, trouble) in
-        ENDINGS.into_iter().flat_map(|it| [Answer::IsDown, Answer::Hangs, Answer::Stores].map(|trouble| (it, trouble)))
-    {
+    for (ending, trouble) in pairs(&ENDINGS, &[Answer::IsDown, Answer::Hangs, Answer::Stores]) {
         // The library cannot cancel the calls of a loop.
         if trouble == Answer::Hangs && matches!(ending, Loop | BatchLoop | ConcurrentLoop) {
             continue;
@@ -133,16 +135,22 @@ async fn a_deadline_ends_a_job_whose_sink_or_stream_stays_down() {
         harness.kinesis.put("a", 40);
         let is_affected = |row: &Item| index(row) >= 10 || row.attempt() > 1;
         let nightly = Job::new(ending).answering(move |row| if is_affected(row) { trouble } else { Answer::Stores });
+        // A call that hangs is a stall only after five minutes.
+        let deadline: u32 = scaled(if trouble == Answer::IsDown { 150 } else { 400 }, 600);
         let instance = harness.instance("me");
         let subscription = instance
-            .subscribe(nightly.resume(job().read_limit(10).patience(seconds(900)).deadline(seconds(600))))
+            .subscribe(nightly.resume(job().read_limit(10).patience(seconds(900)).deadline(seconds(deadline.into()))))
             .await;
         if trouble == Answer::Stores {
             instance.service.script.plan_first(Rule::everything(), Fault::Hang);
         }
         let error = incomplete(nightly.write_all(items(subscription)).await, ending);
         assert!(error.contains("deadline passed while it was stalled"), "{ending:?}, {trouble:?}: {error}");
-        assert!((600..=625).contains(&(harness.millis() / 1_000)), "{ending:?}, {trouble:?}: {}", harness.millis());
+        assert!(
+            (u128::from(deadline)..=u128::from(deadline + 25)).contains(&(harness.millis() / 1_000)),
+            "{ending:?}, {trouble:?}: {}",
+            harness.millis()
+        );
         let nightly = nightly.answering(|_| Answer::Stores);
         nightly.run(&harness, job().deadline(seconds(600))).await.unwrap();
         assert_eq!(nightly.rows(), 40, "{ending:?}, {trouble:?}");

@@ -1,6 +1,7 @@
 //! Jobs whose records expire before they are read (H7, R6).
 
 use futures::{StreamExt, TryStreamExt};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep};
 
 use super::{Answer, ENDINGS, Handle, Job, Loop, job};
@@ -11,7 +12,7 @@ use crate::{
             harness::{next, seconds},
             kinesis::OnTrimmed,
         },
-        pipelines::steps::items,
+        pipelines::{pairs::pairs, steps::items},
         positions::lost_checkpoints::expiry::Expiring,
     },
     subscription::start::start,
@@ -192,7 +193,9 @@ async fn a_start_at_the_retention_or_before_a_young_stream_is_not_refused() {
 // H7
 #[tokio::test(start_paused = true)]
 async fn records_that_expire_during_a_run_are_a_loss() {
-    for (is_office, stall, is_lost) in [(false, 0, false), (false, 100, true), (true, 0, false), (true, 1_200, true)] {
+    for (is_office, stall, is_lost) in
+        sampled(3, [(false, 0, false), (false, 100, true), (true, 0, false), (true, 1_200, true)])
+    {
         let mut shard = Expiring::new(24);
         let day = |shard: &mut Expiring| if is_office { office_day(shard) } else { shard.pass(1_440, 1) };
         day(&mut shard);
@@ -213,7 +216,7 @@ async fn records_that_expire_during_a_run_are_a_loss() {
 // H7
 #[tokio::test(start_paused = true)]
 async fn a_run_that_moves_no_checkpoint_keeps_the_stop_of_the_run_before() {
-    for (ending, is_earlier_window) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+    for (ending, is_earlier_window) in pairs(&ENDINGS, &[false, true]) {
         let (mut shard, nightly) = (Expiring::new(72), Job::new(ending));
         office_day(&mut shard);
         let earlier = KinesisPosition::timestamp(shard.harness.kinesis.millis() - 8 * 3_600_000);

@@ -1,6 +1,7 @@
 //! Jobs that share their shards with other instances (B6, E5).
 
 use futures::future::{join, join_all};
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{ENDINGS, Handle, Job, incomplete, job};
@@ -13,14 +14,17 @@ use crate::{
             script::{Fault, Rule},
             scripted_table::TableOp,
         },
-        pipelines::steps::{items, look_up},
+        pipelines::{
+            pairs::pairs,
+            steps::{items, look_up},
+        },
     },
 };
 
 // B6
 #[tokio::test(start_paused = true)]
 async fn a_job_beside_a_stuck_run_fails_after_its_patience_and_names_the_owner() {
-    for ending in ENDINGS {
+    for ending in sampled(3, ENDINGS) {
         let harness = Harness::new(&["a"]);
         let nightly = Job::new(ending);
         // The stop that this run leaves in the row must not count for the later runs.
@@ -40,14 +44,15 @@ async fn a_job_beside_a_stuck_run_fails_after_its_patience_and_names_the_owner()
 // B6
 #[tokio::test(start_paused = true)]
 async fn a_job_waits_for_a_slow_peer_for_longer_than_its_patience() {
-    for ending in ENDINGS {
+    let records = scaled(80, 200);
+    for ending in sampled(2, ENDINGS) {
         let harness = Harness::new(&["a"]);
-        harness.kinesis.put("a", 200);
+        harness.kinesis.put("a", records);
         let nightly = Job::new(ending);
         let first = look_up(items(nightly.subscribe(&harness, "slow", job()).await), 1, |_| seconds(2));
         let second = async {
             nightly.run(&harness, job()).await.unwrap_or_else(|error| panic!("{ending:?}: {error}"));
-            assert_eq!(nightly.rows(), 200, "{ending:?}");
+            assert_eq!(nightly.rows(), records, "{ending:?}");
         };
         join(nightly.write_all(first), second).await.0.unwrap();
     }
@@ -63,7 +68,7 @@ async fn a_job_takes_over_from_a_peer_that_dies() {
         let mut dying = peer.subscribe(nightly.resume(job())).await;
         let _unsettled = next(&mut dying).await;
         let kill = async {
-            sleep(seconds(60)).await;
+            sleep(seconds(scaled(15, 60))).await;
             peer.die(dying);
         };
         let (result, ()) = join(nightly.run(&harness, job()), kill).await;
@@ -75,14 +80,14 @@ async fn a_job_takes_over_from_a_peer_that_dies() {
 // B6, Z3
 #[tokio::test(start_paused = true)]
 async fn each_of_three_instances_returns_only_when_all_shards_are_done() {
-    for (ending, stop) in ENDINGS.into_iter().flat_map(|ending| (0..3).map(move |stop| (ending, stop))) {
+    for (ending, stop) in pairs(&ENDINGS, &[0, 1, 2]) {
         let harness = Harness::new(&["a", "b", "c"]);
         for (shard, records) in [("a", 3), ("b", 40), ("c", 90)] {
             harness.kinesis.put(shard, records);
         }
         let (stop, records) = match stop {
             0 => (KinesisPosition::latest(), 133),
-            1 => (KinesisPosition::timestamp(harness.kinesis.millis() + 200_000), 133),
+            1 => (KinesisPosition::timestamp(harness.kinesis.millis() + scaled(60_000, 200_000)), 133),
             _ => (KinesisPosition::after("a", "a1"), 132),
         };
         let nightly = Job::new(ending);

@@ -7,7 +7,10 @@ use crate::{
     DeliveryStreamExt, ErrorClass, KinesisError,
     simulation::{
         model::harness::Harness,
-        pipelines::steps::{Item, index, items, take_out},
+        pipelines::{
+            pairs::pairs,
+            steps::{Item, index, items, take_out},
+        },
     },
     testing,
 };
@@ -15,7 +18,7 @@ use crate::{
 // B6
 #[tokio::test(start_paused = true)]
 async fn a_job_that_only_makes_dead_letters_fails_once() {
-    for (ending, skips) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+    for (ending, skips) in pairs(&ENDINGS, &[false, true]) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 30);
         let nightly = Job::new(ending).answering(|_| Answer::Rejects);
@@ -49,7 +52,7 @@ async fn a_test_of_a_job_may_reject_its_only_record() {
 #[tokio::test(start_paused = true)]
 async fn stop_after_rejections_limits_the_dead_letters_of_all_shards_and_batches() {
     let mut surplus = Vec::new();
-    for (ending, shards) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 4), (ending, 12)]) {
+    for (ending, shards) in pairs(&ENDINGS, &[1, 4, 12]) {
         let names: Vec<_> = ('a'..='z').take(shards).map(String::from).collect();
         let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
         for shard in &names {

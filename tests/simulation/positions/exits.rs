@@ -140,7 +140,7 @@ fn after_any_move_and_any_exit_another_instance_delivers_what_is_owed_in_order()
             cases.extend([false, true].map(|settles| (lineage, step.clone(), exit, settles)));
         }
     }
-    for (lineage, step, exit, settles) in sampled(29, cases) {
+    for (lineage, step, exit, settles) in sampled(91, cases) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(check(lineage, step, exit, settles));
     }

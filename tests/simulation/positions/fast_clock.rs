@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -48,15 +49,16 @@ async fn max_age_skips_no_fresh_record_and_still_skips_old_ones() {
 #[tokio::test(start_paused = true)]
 async fn stop_at_ends_once_the_service_has_reached_that_time() {
     let harness = slow_stream();
-    // The record `a599` arrives 600 times 930 ms after the start.
-    let stream = horizon().stop_at(KinesisPosition::timestamp(EPOCH + 558_100));
+    // The record `a149` arrives 150 times 930 ms after the start, and `a599` 600 times.
+    let (stop, expected, limit) = scaled((139_600, "a149", 155_000), (558_100, "a599", 605_000));
+    let stream = horizon().stop_at(KinesisPosition::timestamp(EPOCH + stop));
     let (mut subscription, mut last) = (harness.instance("me").subscribe(stream).await, String::new());
     while let Some(record) = subscription.next().await {
         let record = record.unwrap();
         name(&record).clone_into(&mut last);
         record.ack();
     }
-    assert_eq!((last.as_str(), harness.millis() < 605_000), ("a599", true));
+    assert_eq!((last.as_str(), harness.millis() < limit), (expected, true));
 }
 
 // A6
@@ -65,7 +67,7 @@ async fn a_seek_that_cannot_ask_for_the_time_counts_from_the_last_listing() {
     let harness = slow_stream();
     let me = harness.instance("me");
     let subscription = me.subscribe(latest()).await;
-    sleep(millis(600_500)).await;
+    sleep(millis(scaled(100_500, 600_500))).await;
     me.service.script.plan(Rule::on(ServiceOp::DescribeStreamSummary), Fault::Hang);
     subscription.seeker().seek(KinesisPosition::ago(seconds(60))).await.unwrap();
     let place = me.service.places("a").pop().unwrap();

@@ -1,7 +1,7 @@
 //! Whatever happens after a start or a seek, an instance delivers what is owed from the rows alone (A6, R5, R6, R14).
 
 use futures::{StreamExt, future::join};
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -65,7 +65,7 @@ async fn a_seek_to_the_tip_survives_a_restart() {
 // A6, H1
 #[tokio::test(start_paused = true)]
 async fn every_child_that_a_seek_moves_comes_after_the_last_replay_of_its_parent() {
-    for (seekers, delay) in [(1, 0), (2, 0), (2, 1), (2, 4)] {
+    for (seekers, delay) in sampled(2, [(1, 0), (2, 0), (2, 1), (2, 4)]) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 2);
         harness.kinesis.split("a", ["b", "c"]);
@@ -161,7 +161,7 @@ async fn records_that_expire_behind_a_quiet_stretch_are_reported_as_lost() {
     harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(horizon()).await;
     next(&mut subscription).await.ack();
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(200, 600))).await;
     subscription.close().await;
     assert!(harness.row("a").await.unwrap().quiet.is_some());
     harness.kinesis.put("a", 1);
@@ -178,7 +178,7 @@ async fn a_new_sink_does_not_use_the_quiet_mark_of_a_consumer_without_one() {
     harness.kinesis.put("a", 1);
     let mut subscription = harness.instance("me").subscribe(horizon()).await;
     next(&mut subscription).await.ack();
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(200, 600))).await;
     subscription.close().await;
     assert!(harness.row("a").await.unwrap().quiet_until().is_some());
     let me = harness.instance("me");

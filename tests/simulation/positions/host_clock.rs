@@ -1,5 +1,7 @@
 //! A host whose clock is ahead of the service's, or behind it: the service's clock decides about timestamps (R6).
 
+use kinesis_stream_seeds::scaled;
+
 use crate::{
     error::KinesisError,
     position::KinesisPosition,
@@ -38,7 +40,7 @@ async fn a_start_that_is_ahead_of_the_service_by_less_than_a_minute_begins_at_it
             let me = harness.instance("me");
             let mut subscription = me.subscribe(stream).await;
             harness.kinesis.put("a", 1);
-            assert_eq!(names(&within(&mut subscription, seconds(90)).await), ["a0"], "{what}, {ahead} ms");
+            assert_eq!(names(&within(&mut subscription, seconds(scaled(10, 90))).await), ["a0"], "{what}, {ahead} ms");
             let asked = format!("Timestamp({})", EPOCH + asked);
             assert_eq!(me.service.places("a"), [asked], "{what}, {ahead} ms");
         }

@@ -75,7 +75,7 @@ async fn a_checkpoint_that_was_refused_only_once_is_kept() {
             let failure = error(&mut subscription).await;
             assert!(matches!(failure, KinesisError::Read { failures: 1, gave_up: false, .. }), "{failure}");
         }
-        assert_eq!(names(&within(&mut subscription, seconds(scaled(120, 600))).await), range("a", 2..5), "{kind:?}");
+        assert_eq!(names(&within(&mut subscription, seconds(scaled(70, 600))).await), range("a", 2..5), "{kind:?}");
         assert_eq!(me.service.places("a"), ["At(a1:1)", "At(a1:1)"]);
     }
 }
@@ -155,7 +155,7 @@ async fn an_accepted_checkpoint_that_finds_nothing_is_reported_after_a_minute() 
     let mut subscription = harness.instance("me").subscribe(latest()).await;
     assert_eq!(lost(&mut subscription).await, ("a1".to_owned(), false));
     assert_eq!(harness.millis() - begun, 60_000);
-    assert_eq!(names(&within(&mut subscription, seconds(600)).await), ["a3", "a4"]);
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(130, 600))).await), ["a3", "a4"]);
 }
 
 // H7
@@ -167,11 +167,11 @@ async fn a_lost_checkpoint_of_an_idle_shard_is_reported_once_also_over_restarts(
         harness.kinesis.trim("a", 5);
         let mut subscription = harness.instance("me").subscribe(latest()).await;
         assert_eq!(lost(&mut subscription).await, ("a1".to_owned(), on_trimmed == OnTrimmed::Reject));
-        for _ in 0..3 {
+        for _ in 0..scaled(2, 3) {
             subscription.close().await;
             assert_eq!(harness.checkpoint("a").await, "since 0 ms", "{on_trimmed:?}");
             subscription = harness.instance("me").subscribe(latest()).await;
-            assert!(within(&mut subscription, seconds(scaled(90, 300))).await.is_empty());
+            assert!(within(&mut subscription, seconds(scaled(70, 300))).await.is_empty());
         }
         harness.kinesis.put("a", 1);
         next(&mut subscription).await.commit().await.unwrap();
@@ -190,7 +190,7 @@ async fn a_lost_checkpoint_is_reported_once_also_if_the_process_dies_or_another_
     sleep(millis(100)).await;
     me.die(subscription);
     let mut others = harness.instance("other").subscribe(latest()).await;
-    assert!(within(&mut others, seconds(300)).await.is_empty());
+    assert!(within(&mut others, seconds(scaled(90, 300))).await.is_empty());
     assert_eq!(harness.owner("a").await, "other");
 }
 
@@ -217,7 +217,7 @@ async fn a_record_settled_after_its_position_was_lost_does_not_bring_the_dead_po
     subscription.close().await;
     let mut subscription = me.subscribe(horizon()).await;
     harness.kinesis.put("a", 1);
-    assert_eq!(names(&within(&mut subscription, seconds(300)).await), ["a3"]);
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(70, 300))).await), ["a3"]);
 }
 
 // H7
@@ -274,7 +274,7 @@ async fn a_reader_whose_last_record_is_trimmed_while_it_does_not_read_restarts_a
     assert_eq!(lost(&mut subscription).await, ("a2".to_owned(), false));
     let waited = harness.millis() - trimmed_at;
     assert!((60_000..63_000).contains(&waited), "{waited}");
-    assert_eq!(names(&within(&mut subscription, seconds(600)).await), range("a", 5..8));
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(130, 600))).await), range("a", 5..8));
     assert_eq!(me.service.places("a"), ["Horizon", "After(a2)", "Horizon"]);
 }
 
@@ -285,7 +285,7 @@ async fn a_checkpoint_that_lands_at_a_young_record_is_not_reported() {
     harness.kinesis.keeps(DAY, OnTrimmed::Land);
     harness.kinesis.trim("a", 4);
     let mut subscription = harness.instance("me").subscribe(latest()).await;
-    assert_eq!(names(&within(&mut subscription, seconds(600)).await), ["a4"]);
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(130, 600))).await), ["a4"]);
 }
 
 // H7
@@ -299,7 +299,7 @@ async fn an_idle_shard_with_a_good_checkpoint_is_never_reported() {
     next(&mut subscription).await.ack();
     subscription.close().await;
     let mut subscription = me.subscribe(horizon()).await;
-    assert!(within(&mut subscription, seconds(1_000)).await.is_empty());
+    assert!(within(&mut subscription, seconds(scaled(200, 1_000))).await.is_empty());
 }
 
 // R8, R10

@@ -1,5 +1,6 @@
 //! What the lease row adds to the position of a sink: moves (Z1) and quiet stretches (R14).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep};
 
 use super::{sink::Sink, write};
@@ -40,7 +41,7 @@ async fn reset(harness: &Harness, to: Checkpoint) {
 async fn delivered(harness: &Harness, stream: KinesisStream) -> Vec<String> {
     let instance = harness.instance("next");
     let mut subscription = instance.subscribe(stream).await;
-    let records = within(&mut subscription, seconds(30)).await;
+    let records = within(&mut subscription, seconds(scaled(16, 30))).await;
     instance.die(subscription);
     sleep(seconds(11)).await;
     names(&records).into_iter().map(String::from).collect()

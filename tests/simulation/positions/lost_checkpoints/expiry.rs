@@ -1,16 +1,20 @@
 //! Kinesis accepts a position that has expired, and continues at its oldest record (H7).
 
 use futures::{StreamExt, future::ready};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::lost;
 use crate::{
     FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, SinkPosition, Subscription,
-    simulation::model::{
-        harness::{CapturedLogs, Harness, horizon, latest, millis, next, seconds, take},
-        kinesis::OnTrimmed,
-        script::{Fault, Rule},
-        scripted_table::TableOp,
+    simulation::{
+        model::{
+            harness::{CapturedLogs, Harness, horizon, latest, millis, next, seconds, take},
+            kinesis::OnTrimmed,
+            script::{Fault, Rule},
+            scripted_table::TableOp,
+        },
+        pipelines::pairs::pairs,
     },
 };
 
@@ -108,7 +112,7 @@ async fn a_consumer_that_was_down_for_longer_than_the_retention_reports_that_onc
 // H7, R14
 #[tokio::test(start_paused = true)]
 async fn a_consumer_that_has_never_had_a_record_reports_the_loss_too() {
-    for (stream, first_run) in [(latest(), 10), (latest(), 200), (horizon(), 200)] {
+    for (stream, first_run) in sampled(2, [(latest(), 10), (latest(), 200), (horizon(), 200)]) {
         let mut shard = Expiring::new(24);
         assert_eq!(shard.run(stream.clone(), first_run).await, (0, 0));
         let kept = shard.pass(120, 30);
@@ -164,45 +168,41 @@ async fn a_reader_that_was_paused_for_longer_than_the_retention_reports_that_onc
 // H7
 #[tokio::test(start_paused = true)]
 async fn a_program_that_dies_at_the_error_gets_on_at_its_next_start() {
-    for on_trimmed in [OnTrimmed::Land, OnTrimmed::Reject] {
-        for time_to_die in [0, 5] {
-            let mut shard = Expiring::new(24);
-            shard.harness.kinesis.keeps(shard.retention, on_trimmed);
-            shard.put();
-            shard.run(horizon(), 10).await;
-            shard.pass(120, 30);
-            let me = shard.harness.instance("me");
-            me.table.script.plan(Rule::on(TableOp::Checkpoint), Fault::Delay(millis(500)));
-            let mut subscription = me.subscribe(horizon()).await;
-            assert_eq!(timeout(seconds(10), lost(&mut subscription)).await.unwrap().0, "a0");
-            assert_eq!(shard.harness.checkpoint("a").await, "since 0 ms");
-            sleep(seconds(time_to_die)).await;
-            me.die(subscription);
-            // The oldest record of the last start has expired since.
-            let kept = shard.pass(2, 30);
-            assert_eq!(shard.run(horizon(), 60).await, (kept, 0), "{on_trimmed:?}");
-        }
+    for (on_trimmed, time_to_die) in pairs(&[OnTrimmed::Land, OnTrimmed::Reject], &[0, 5]) {
+        let mut shard = Expiring::new(24);
+        shard.harness.kinesis.keeps(shard.retention, on_trimmed);
+        shard.put();
+        shard.run(horizon(), 10).await;
+        shard.pass(120, 30);
+        let me = shard.harness.instance("me");
+        me.table.script.plan(Rule::on(TableOp::Checkpoint), Fault::Delay(millis(500)));
+        let mut subscription = me.subscribe(horizon()).await;
+        assert_eq!(timeout(seconds(10), lost(&mut subscription)).await.unwrap().0, "a0");
+        assert_eq!(shard.harness.checkpoint("a").await, "since 0 ms");
+        sleep(seconds(time_to_die)).await;
+        me.die(subscription);
+        // The oldest record of the last start has expired since.
+        let kept = shard.pass(2, 30);
+        assert_eq!(shard.run(horizon(), 60).await, (kept, 0), "{on_trimmed:?}");
     }
 }
 
 // H7, R14
 #[tokio::test(start_paused = true)]
 async fn a_quiet_shard_raises_no_alarm() {
-    for stream in modes() {
-        // The retention, and the hours before each record that is put while the consumer is down.
-        for (retention, hours) in
-            [(24, &[60][..]), (24, &[50, 5, 5]), (168, &[170, 24]), (24, &[1, 22]), (24, &[13, 12])]
-        {
-            let logs = CapturedLogs::new();
-            let mut shard = Expiring::new(retention);
-            shard.put();
-            shard.run(stream.clone(), 10).await;
-            for hours in hours {
-                shard.pass(1, hours * 60);
-            }
-            assert_eq!(shard.run(stream.clone(), 20).await, (hours.len(), 0), "{hours:?}");
-            assert_eq!(logs.with("ERROR"), [""; 0]);
+    // The retention, and the hours before each record that is put while the consumer is down.
+    let lulls: [(u64, &[i64]); 5] =
+        [(24, &[60]), (24, &[50, 5, 5]), (168, &[170, 24]), (24, &[1, 22]), (24, &[13, 12])];
+    for (stream, (retention, hours)) in pairs(&modes(), &lulls) {
+        let logs = CapturedLogs::new();
+        let mut shard = Expiring::new(retention);
+        shard.put();
+        shard.run(stream.clone(), 10).await;
+        for hours in hours {
+            shard.pass(1, hours * 60);
         }
+        assert_eq!(shard.run(stream, 20).await, (hours.len(), 0), "{hours:?}");
+        assert_eq!(logs.with("ERROR"), [""; 0]);
     }
 }
 
