@@ -3,6 +3,7 @@
 use std::{cell::RefCell, convert::Infallible, future::pending, sync::Arc};
 
 use futures::{FutureExt, StreamExt, TryStreamExt, future::LocalBoxFuture, stream};
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -195,7 +196,7 @@ async fn a_job_across_reshards_does_not_wait_for_the_timeout_of_its_chunks() {
 // B16
 #[tokio::test(start_paused = true)]
 async fn the_only_shard_gets_past_a_bad_last_record_without_a_timeout_for_each_attempt() {
-    for consumer in CONSUMERS {
+    for consumer in sampled(2, CONSUMERS) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 30);
         harness.kinesis.split("a", ["b", "c"]);
@@ -203,7 +204,15 @@ async fn the_only_shard_gets_past_a_bad_last_record_without_a_timeout_for_each_a
             harness.instance("me").subscribe(reliable().max_attempts(5).dead_letter("dead").sink_check(works)).await;
         let table = Table::refusing(|row| name(row) == "a29");
         // No later record succeeds, so the last attempt is repeated for two minutes (B3), while the flushes back off.
-        during(table.consume(consumer, items(subscription), 5_000, seconds(3_600)), sleep(seconds(600))).await;
+        let passed = async {
+            for _ in 0..60 {
+                sleep(seconds(10)).await;
+                if scaled(harness.owner("b").await == "me" && !harness.kinesis.written().is_empty(), false) {
+                    break;
+                }
+            }
+        };
+        during(table.consume(consumer, items(subscription), 5_000, seconds(3_600)), passed).await;
         assert_eq!((harness.kinesis.written().len(), harness.owner("b").await.as_str()), (1, "me"), "{consumer:?}");
     }
 }
@@ -228,7 +237,7 @@ async fn children_start_although_the_last_lookup_of_their_parent_is_slow_and_ano
 // B7, B16
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_repeats_nothing_and_does_not_wait_for_the_drain() {
-    for consumer in CONSUMERS {
+    for consumer in sampled(2, CONSUMERS) {
         let harness = Harness::new(&["a", "b"]);
         let table = Table::new();
         let consume = async |owner| {
@@ -241,7 +250,7 @@ async fn a_hand_over_repeats_nothing_and_does_not_wait_for_the_drain() {
             let check = async {
                 sleep(seconds(15)).await;
                 assert_eq!(harness.shares().await.len(), 2, "{consumer:?}");
-                sleep(seconds(120)).await;
+                sleep(seconds(scaled(85, 120))).await;
             };
             during(consume("other"), check).await;
         };

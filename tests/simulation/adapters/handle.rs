@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context;
 use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, future::join, stream};
-use kinesis_stream_seeds::Rng;
+use kinesis_stream_seeds::{Rng, scaled};
 use tokio::time::{sleep, timeout};
 
 use super::map_retrying::reasons;
@@ -291,17 +291,19 @@ async fn a_function_that_borrows_runs_in_a_task_and_behind_a_channel() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_one_key_that_advances_is_no_stall() {
     let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
-    harness.kinesis.put_keys("a", &"k".repeat(2_000));
+    // The last record waits for more than the five minutes that would make it a stall.
+    let (backlog, end, last) = scaled((700, 360, "after a699"), (2_000, 1_010, "after a1999"));
+    harness.kinesis.put_keys("a", &"k".repeat(backlog));
     let records = harness.instance("me").subscribe(horizon()).await;
     let stats = records.stats_handle();
     let handled = records.handle(32, async |_| sleep(millis(500)).map(Ok::<_, Infallible>).await);
     let watch = async {
-        for second in 1..1_010 {
+        for second in 1..end {
             harness.until(second * 1_000).await;
             assert_ne!(stats.snapshot().health().as_str(), "stalled", "at {second} s");
         }
     };
     during(handled.in_key_order(), watch).await;
-    assert_eq!((harness.checkpoint("a").await.as_str(), logs.with("WARN")), ("after a1999", Vec::new()));
+    assert_eq!((harness.checkpoint("a").await.as_str(), logs.with("WARN")), (last, Vec::new()));
     sleep(seconds(5)).await;
 }

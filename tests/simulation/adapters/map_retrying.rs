@@ -203,11 +203,12 @@ async fn with_default_settings_a_long_outage_of_the_lookup_stalls_the_health_and
     harness.kinesis.put("a", 500);
     let subscription = harness.instance("me").subscribe(sink.resumes(horizon().max_in_flight(100))).await;
     let stats = subscription.stats_handle();
-    let rows = lookups.of(items(subscription), |item, now| fails_if(now < 600_000 && index(item).is_multiple_of(2)));
+    let rows = lookups
+        .of(items(subscription), |item, now| fails_if(now < scaled(330_000, 600_000) && index(item).is_multiple_of(2)));
     let script = async {
         harness.until(30_000).await;
         assert!(stats.snapshot().health().to_string().contains("no such customer"), "{}", stats.snapshot().health());
-        harness.until(670_000).await;
+        harness.until(scaled(400_000, 670_000)).await;
     };
     during(sink.write(rows, |_| Ok(())), script).await;
     assert_eq!(tally(&sink.rows(), &range("a", 0..500)), EACH_ONCE);

@@ -3,6 +3,7 @@
 use std::{cell::RefCell, convert::Infallible};
 
 use futures::future::join;
+use kinesis_stream_seeds::sampled;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -32,7 +33,7 @@ enum Event {
 /// Plays the event amid a backlog. Each shard's records must begin in order, and the last one must be checkpointed.
 #[expect(clippy::future_not_send, reason = "a simulation runs on one thread")]
 async fn check(event: Event) {
-    for slots in [3, 8] {
+    for slots in sampled(2, [3, 8]) {
         let harness = Harness::new(&SHARDS);
         let calls = RefCell::new(Vec::new());
         for shard in SHARDS {

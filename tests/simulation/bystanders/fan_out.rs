@@ -4,6 +4,7 @@ use std::{io, sync::Mutex};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use kinesis_stream_seeds::sampled;
 use tokio::{select, time::sleep};
 
 use crate::{
@@ -68,7 +69,7 @@ impl Scene {
 // B10
 #[tokio::test(start_paused = true)]
 async fn the_events_of_a_quiet_shard_do_not_queue_up_between_its_turns() {
-    for (quiet_records, record_bytes) in [(1, 100), (2, 1 << 10), (2, 20 << 10)] {
+    for (quiet_records, record_bytes) in sampled(2, [(1, 100), (2, 1 << 10), (2, 20 << 10)]) {
         let (scene, records) = Scene::new(&["a"], 1 << 10, quiet_records).await;
         let chunks = records.map(async |record| record).buffer_unordered(64).try_chunks_timeout(500, millis(50));
         let written = chunks.try_for_each(async |chunk| {

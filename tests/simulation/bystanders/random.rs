@@ -144,6 +144,6 @@ fn failure(seed: u64) -> Option<String> {
 // B10, B11
 #[test]
 fn any_trouble_costs_the_bystanders_nothing() {
-    let failures: Vec<String> = sampled(5, seeds(400)).filter_map(failure).collect();
+    let failures: Vec<String> = sampled(10, seeds(400)).filter_map(failure).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
 }

@@ -8,9 +8,12 @@ use tokio::{runtime::Builder, time::sleep};
 use super::{Writes, connect, metrics, paused, sum};
 use crate::{
     CloudWatchMetrics, FailureKind, KinesisBroker, Outgoing,
-    simulation::model::{
-        harness::{CapturedLogs, Harness, block_until, compute_for, horizon, millis, next, seconds},
-        put_service::{Outcome, PutService},
+    simulation::{
+        model::{
+            harness::{CapturedLogs, Harness, block_until, compute_for, horizon, millis, next, seconds},
+            put_service::{Outcome, PutService},
+        },
+        pipelines::pairs::pairs,
     },
 };
 
@@ -103,12 +106,10 @@ fn valid_lines(mut accepted: impl FnMut(usize, &[u8]) -> usize + Send + 'static)
 #[test]
 fn writes_that_fail_or_are_torn_lose_no_line() {
     // The seventh write is the last line, so only the exit can repeat it.
-    for failing in [2..3, 2..6, 6..7] {
-        for torn_at in [0, 20] {
-            let range = failing.clone();
-            let lines = valid_lines(move |number, bytes| if range.contains(&number) { torn_at } else { bytes.len() });
-            assert_eq!((lines.len(), sum(&lines, "Acked")), (7, 5), "{failing:?}, torn at {torn_at}");
-        }
+    for (failing, torn_at) in pairs(&[2..3, 2..6, 6..7], &[0, 20]) {
+        let range = failing.clone();
+        let lines = valid_lines(move |number, bytes| if range.contains(&number) { torn_at } else { bytes.len() });
+        assert_eq!((lines.len(), sum(&lines, "Acked")), (7, 5), "{failing:?}, torn at {torn_at}");
     }
 }
 

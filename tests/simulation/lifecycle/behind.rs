@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use kinesis_stream_seeds::sampled;
 use tokio::{
     select,
     time::{Duration, Instant, sleep},
@@ -117,16 +118,19 @@ async fn wait() -> Result<(), HandlerError> {
 #[tokio::test(start_paused = true)]
 async fn each_limit_at_which_the_consumer_waits_has_its_row() {
     let time = seconds(30);
-    for (backlogs, sink, expected) in [
-        (4, Sink::Handle, "Too few slots"),
-        (1, Sink::Handle, "Too few slots"),
-        (4, Sink::Process, "Too few slots"),
-        (1, Sink::InKeyOrder, "One hot key or shard"),
-        (1, Sink::Process, "One hot key or shard"),
-    ] {
+    for (backlogs, sink, expected) in sampled(
+        2,
+        [
+            (4, Sink::Handle, "Too few slots"),
+            (1, Sink::Handle, "Too few slots"),
+            (4, Sink::Process, "Too few slots"),
+            (1, Sink::InKeyOrder, "One hot key or shard"),
+            (1, Sink::Process, "One hot key or shard"),
+        ],
+    ) {
         assert_eq!(diagnose((backlogs, 100), sink, time, wait).await, expected);
     }
-    for backlogs in [1, 4] {
+    for backlogs in sampled(2, [1, 4]) {
         assert_eq!(diagnose((backlogs, 50_000), Sink::Handle, time, async || Ok(())).await, "The read quota");
     }
     let limiter = Mutex::new(Limiter::new(Limit::Items { per_second: 20, burst: 5 }));

@@ -1,7 +1,7 @@
 //! Failures that only a person can end, and records that are lost (X2).
 
 use futures::StreamExt;
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
@@ -77,7 +77,7 @@ async fn a_denial_that_lasts_is_yielded_once_per_patience() {
         assert!((285..=300).contains(&failing[0].lasted.as_secs()), "{what}: {failing:?}");
         me.service.script.heal();
         me.table.script.heal();
-        assert_eq!(lasting(&harness, &mut subscription, 600).await, [0; 0], "{what}");
+        assert_eq!(lasting(&harness, &mut subscription, scaled(430, 600)).await, [0; 0], "{what}");
         assert!(subscription.stats().failing.is_empty(), "{what}");
     }
 }

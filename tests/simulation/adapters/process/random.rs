@@ -108,7 +108,7 @@ async fn shards_without_records_keep_their_first_checkpoint() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(scaled(10, 256)))]
+    #![proptest_config(ProptestConfig::with_cases(scaled(4, 256)))]
     // A8, A7, S1
     #[test]
     fn random_failures_settle_each_record_once_in_the_order_of_its_shard(

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::FutureExt;
-use kinesis_stream_seeds::{Rng, sampled};
+use kinesis_stream_seeds::{Rng, sampled, scaled};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::{Answer, dead_letters, subscribe};
@@ -187,7 +187,7 @@ async fn rows_that_hang_delay_the_median_row_by_less_than_one_timeout() {
 // B17
 #[tokio::test(start_paused = true)]
 async fn a_call_that_fails_slowly_gives_new_chunks_as_much_time() {
-    let load = Load { per_second: 32, seconds: 900, ..README };
+    let load = Load { per_second: scaled(16, 32), seconds: 900, ..README };
     let measured = load.with_bad_rows(|shard, index| (shard, index) == (1, 50), || Answer::Hang).await;
     assert!(measured.lateness[measured.lateness.len() * 9 / 10] < seconds(30));
     assert_eq!(measured.dead_letters, ["b50"]);
@@ -321,7 +321,7 @@ async fn with_unlimited_attempts_a_sink_that_fails_most_calls_at_random_gets_no_
 // A8, B17
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_hangs_on_large_calls_gets_a_backlog_in_small_ones() {
-    let load = Load { backlog: 20_000, per_second: 0, seconds: 400, ..README };
+    let load = Load { backlog: scaled(6_000, 20_000), per_second: 0, seconds: 400, ..README };
     let (start, first_write) = (Instant::now(), Cell::new(None));
     let answer = |rows: &Batch<String>| {
         if rows.len() > 100 {
@@ -330,7 +330,7 @@ async fn a_sink_that_hangs_on_large_calls_gets_a_backlog_in_small_ones() {
         first_write.set(first_write.get().or(Some(start.elapsed())));
         Answer::Write
     };
-    assert_eq!(load.run(|_, _| false, answer).await.written, 20_000);
+    assert_eq!(load.run(|_, _| false, answer).await.written, load.backlog);
     assert!(first_write.get().unwrap() < seconds(180), "{first_write:?}");
 }
 

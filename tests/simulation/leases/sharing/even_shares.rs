@@ -98,7 +98,7 @@ async fn instances_that_start_together_reach_an_even_share() {
     counts.sort_unstable();
     assert_eq!(counts, [2, 3, 3]);
     let before = harness.takes().await;
-    sleep(seconds(300)).await;
+    sleep(seconds(scaled(60, 300))).await;
     assert_eq!(harness.takes().await, before);
     drop(fleet);
 }

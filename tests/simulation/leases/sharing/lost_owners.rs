@@ -251,7 +251,7 @@ async fn the_expired_lease_of_a_dead_owner_does_not_count_for_the_instance_that_
     // The request was under way when the lease expired.
     let row = harness.row("a").await.unwrap();
     harness.table().ask(&row.key, row.seen(), "B").await.unwrap();
-    sleep(seconds(300)).await;
+    sleep(seconds(scaled(90, 300))).await;
     assert_eq!(harness.shares().await, shares([("A", 1), ("B", 2), ("C", 1)]));
     assert!(me.table.script.calls(TableOp::Want).is_empty());
     drop((b, c));

@@ -136,7 +136,7 @@ async fn a_replica_that_never_catches_up_makes_nobody_take_or_ask() {
     for (_, instance, _) in &fleet.members {
         instance.table.read_stale_rows(StaleReads::frozen());
     }
-    sleep(seconds(120)).await;
+    sleep(seconds(scaled(45, 120))).await;
     assert_eq!(attempts(), before);
     assert!(fleet.reads().await.iter().all(|[consistent, _]| *consistent > 0));
 }

@@ -166,7 +166,7 @@ async fn three_hot_neighbours_are_spread_within_two_minutes_and_then_stay() {
     assert!(3 * before[2] > 2 * before.iter().sum::<usize>(), "the hot shards begin on one instance: {before:?}");
     fleet.feed(110, three_hot).await;
     let (takes, _) = (fleet.takes().await, fleet.counts());
-    fleet.feed(100, three_hot).await;
+    fleet.feed(scaled(40, 100), three_hot).await;
     let after = fleet.counts();
     assert!(300 * after[2] <= 115 * after.iter().sum::<usize>(), "{after:?}");
     assert_eq!(fleet.takes().await, takes);
@@ -264,7 +264,7 @@ async fn an_instance_whose_sink_hangs_asks_for_no_more_shards() {
         () = fleet.feed_sizes(200, &sizes) => {}
     }
     let takes = fleet.takes().await;
-    fleet.feed_sizes(400, &sizes).await;
+    fleet.feed_sizes(scaled(200, 400), &sizes).await;
     let held = fleet.rows().await.iter().filter(|row| row.owner.as_deref() == Some("hung")).count();
     assert_eq!((held, fleet.takes().await), (4, takes));
 }

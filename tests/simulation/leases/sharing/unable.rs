@@ -83,7 +83,7 @@ async fn when_no_instance_can_read_each_reads_on_within_a_minute_once_it_can() {
     for instance in &instances {
         instance.service.script.plan(Rule::on(ServiceOp::GetRecords).always(), Fault::Fail(FailureKind::Other));
     }
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(300, 600))).await;
     for instance in &instances {
         instance.service.script.heal();
     }
