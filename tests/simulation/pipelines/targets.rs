@@ -2,6 +2,7 @@
 
 use std::future::ready;
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::steps::{Bucket, Items, Tally, Transactions, files, into_table, items, tally, to_end};
@@ -89,7 +90,7 @@ impl Target {
         written
     }
 
-    /// Runs a process for half a minute. `arrive` runs once it has subscribed.
+    /// Runs a process for long enough to take over an expired lease. `arrive` runs once it has subscribed.
     pub(super) async fn serve(
         &self,
         harness: &Harness,
@@ -99,7 +100,7 @@ impl Target {
     ) -> Result<(), KinesisError> {
         let begin = |subscription: Subscription| {
             arrive();
-            steps(items(subscription.close_on(sleep(seconds(30)))))
+            steps(items(subscription.close_on(sleep(seconds(scaled(16, 30))))))
         };
         to_end(self.run(harness, stream, begin)).await
     }
