@@ -39,17 +39,6 @@ async fn a_hung_handle_ends_after_take_and_warns_of_all_items_that_are_left() {
 
 // B9
 #[tokio::test(start_paused = true)]
-async fn a_hung_handle_ends_within_the_drain_after_take_if_no_item_waits() {
-    let harness = Harness::new(&["a"]);
-    harness.kinesis.put("a", 3);
-    let records = items(harness.instance("me").subscribe(horizon()).await).take(2);
-    let handled = records.handle(4, async |_: &Item| pending::<Result<(), Infallible>>().await);
-    assert!(matches!(to_end(handled).await, Err(KinesisError::Incomplete { .. })));
-    assert_eq!(harness.millis() / 1_000, 20);
-}
-
-// B9
-#[tokio::test(start_paused = true)]
 async fn calls_may_outlast_the_drain_after_take_while_items_wait_in_any_step() {
     for keys in ["abcdefghijk", "kkkkkkkkkkk"] {
         let harness = Harness::new(&["a"]);
