@@ -10,12 +10,19 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use futures::{Stream, StreamExt, TryStreamExt, stream::LocalBoxStream};
-use tokio::time::{Duration, Instant, sleep};
+use futures::{Stream, StreamExt, TryStreamExt, future::join, stream::LocalBoxStream};
+use kinesis_stream_seeds::scaled;
+use tokio::{
+    sync::oneshot,
+    time::{Duration, Instant, sleep, timeout_at},
+};
 
 use crate::{
     Batch, Delivery, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
-    simulation::model::harness::{Harness, millis, name, reliable, seconds},
+    simulation::{
+        model::harness::{Harness, millis, name, reliable, seconds},
+        sinks::database::dead,
+    },
     util::mutex::lock,
 };
 
@@ -270,6 +277,34 @@ impl Ending {
         let records = harness.instance("me").subscribe(stream).await;
         let closer = records.closer();
         let result = self.run(records.close_on(sleep(seconds(time))), table).await;
+        closer.close().await;
+        result
+    }
+
+    /// Like [`Self::serve`], but the small size closes soon after `total` records are rows or dead letters.
+    async fn serve_all(
+        self,
+        harness: &Harness,
+        stream: KinesisStream,
+        table: &Table,
+        time: u64,
+        total: usize,
+    ) -> Result<(), KinesisError> {
+        let records = harness.instance("me").subscribe(stream).await;
+        let (closer, end) = (records.closer(), Instant::now() + seconds(time));
+        let (stop, stopped) = oneshot::channel::<()>();
+        let signal = async move {
+            _ = timeout_at(end, stopped).await;
+        };
+        let watch = async move {
+            while Instant::now() < end && scaled(table.len() + dead(harness).len() < total, true) {
+                sleep(seconds(5)).await;
+            }
+            // A record that is wrongly delivered again needs time to show.
+            sleep(seconds(10)).await;
+            drop(stop);
+        };
+        let (result, ()) = join(self.run(records.close_on(signal), table), watch).await;
         closer.close().await;
         result
     }

@@ -12,6 +12,7 @@ use crate::{
     Delivery, DeliveryStreamExt,
     simulation::{
         model::harness::{Harness, millis, name, seconds},
+        pipelines::pairs::pairs,
         sinks::database::dead,
     },
 };
@@ -29,11 +30,11 @@ fn split_after(bad: usize) -> (Harness, Table) {
 // B3
 #[tokio::test(start_paused = true)]
 async fn one_bad_record_in_each_ordered_key_does_not_stop_the_service() {
-    for (ending, keys) in ORDERED.into_iter().flat_map(|ending| [(ending, 12), (ending, 1)]) {
+    for (ending, keys) in pairs(&ORDERED, &[12, 1]) {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 1_800, keys);
         let table = Table::new().refusing(|record| (100..112).contains(&index(record)));
-        ending.serve(&harness, table.stream(), &table, 400).await.unwrap();
+        ending.serve_all(&harness, table.stream(), &table, 400, 1_800).await.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (1_788, 12, 0), "{ending:?}, {keys}");
         table.assert_no_older_value((ending, keys));
     }
@@ -42,21 +43,23 @@ async fn one_bad_record_in_each_ordered_key_does_not_stop_the_service() {
 // B3, A5
 #[tokio::test(start_paused = true)]
 async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
+    let bad: usize = scaled(16, 30);
     for ending in ENDINGS {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 200, 50);
-        let table = Table::new().refusing(|record| (48..78).contains(&index(record)));
-        ending.serve(&harness, table.stream().max_in_flight(12), &table, 900).await.unwrap();
-        assert_eq!((table.len(), letters(&harness)), (170, 30), "{ending:?}");
+        let table = Table::new().refusing(move |record| (48..48 + bad).contains(&index(record)));
+        ending.serve_all(&harness, table.stream().max_in_flight(12), &table, 900, 200).await.unwrap();
+        assert_eq!((table.len(), letters(&harness)), (200 - bad, bad), "{ending:?}");
     }
 }
 
 // B3, A5
 #[tokio::test(start_paused = true)]
 async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard() {
-    for (ending, bad) in [Handle, Loop].into_iter().flat_map(|ending| (4..9).map(move |bad| (ending, bad))) {
+    for (ending, bad) in pairs(&[Handle, Loop], &[4, 5, 6, 7, 8]) {
         let (harness, table) = split_after(bad);
-        ending.serve(&harness, table.stream().max_buffered_bytes(4_096).read_limit(2), &table, 300).await.unwrap();
+        let stream = table.stream().max_buffered_bytes(4_096).read_limit(2);
+        ending.serve_all(&harness, stream, &table, 300, 400).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}");
     }
 }
@@ -64,9 +67,9 @@ async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard()
 // B3, H1
 #[tokio::test(start_paused = true)]
 async fn bad_records_at_the_end_of_a_shard_do_not_block_its_children() {
-    for (ending, bad) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 20)]) {
+    for (ending, bad) in pairs(&ENDINGS, &[1, 20]) {
         let (harness, table) = split_after(bad);
-        ending.serve(&harness, table.stream(), &table, 500).await.unwrap();
+        ending.serve_all(&harness, table.stream(), &table, 500, 400).await.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (400 - bad, bad, 0), "{ending:?}, {bad}");
     }
 }
@@ -77,11 +80,11 @@ async fn that_holds_whenever_a_deploy_comes() {
     let deploys = [(20, 3), (20, 25), (20, 45), (3, 10), (3, 25), (3, 45)];
     for (row, ending) in ENDINGS.into_iter().enumerate() {
         let cases = deploys.into_iter().flat_map(|deploy| [(deploy, false), (deploy, true)]);
-        for ((bad, deploy_at), remembers) in sampled(5, cases.cycle().skip(row).take(12)) {
+        for ((bad, deploy_at), remembers) in sampled(7, cases.cycle().skip(row).take(12)) {
             let (harness, table) = split_after(bad);
             let stream = || if remembers { table.stream().remember_acks() } else { table.stream() };
             ending.serve(&harness, stream(), &table, deploy_at).await.unwrap();
-            ending.serve(&harness, stream(), &table, 500).await.unwrap();
+            ending.serve_all(&harness, stream(), &table, 500, 400).await.unwrap();
             let scene = (ending, remembers, bad, deploy_at);
             assert_eq!((table.len(), dead(&harness).len()), (400 - bad, bad), "{scene:?}");
         }
@@ -105,7 +108,7 @@ async fn a_bad_record_that_begins_a_child_is_set_aside() {
 // B3, B6
 #[tokio::test(start_paused = true)]
 async fn a_job_ends_although_some_of_its_records_are_bad() {
-    for (ending, bad) in ENDINGS.into_iter().flat_map(|it| [(it, 0..1), (it, 50..51), (it, 99..100), (it, 70..100)]) {
+    for (ending, bad) in pairs(&ENDINGS, &[0..1_usize, 50..51, 99..100, 70..100]) {
         let (harness, letters_due) = (Harness::new(&["a", "z"]), bad.len());
         put_with_keys(&harness, 100, 50);
         harness.kinesis.put("z", 1);
@@ -120,7 +123,7 @@ async fn a_job_ends_although_some_of_its_records_are_bad() {
 #[tokio::test(start_paused = true)]
 async fn a_job_ends_although_2_000_of_its_records_are_bad() {
     let mut scenes = Scenes::default();
-    let sizes = UNORDERED.map(|ending| (ending, scaled(260, 2_000))).into_iter().chain([(Handle, scaled(2_000, 260))]);
+    let sizes = UNORDERED.map(|ending| (ending, scaled(260, 2_000))).into_iter().chain([(Handle, scaled(1_100, 260))]);
     for scene @ (ending, bad) in sizes {
         let table = Table::new().with(Habit::Inserts).refusing(|record| index(record) % 2 == 1);
         let harness = Harness::new(&["a"]);
@@ -160,7 +163,7 @@ async fn a_step_that_slow_retries_keep_full_gives_its_bad_records_up() {
 // B3, B10
 #[tokio::test(start_paused = true)]
 async fn slow_failures_of_every_key_do_not_block_a_split() {
-    for (ending, keys) in [HandleInKeyOrder, KeyedLoop].into_iter().flat_map(|it| (2..6).map(move |keys| (it, keys))) {
+    for (ending, keys) in pairs(&[HandleInKeyOrder, KeyedLoop], &[2_usize, 3, 4, 5]) {
         let harness = Harness::new(&["a"]);
         let table = Table::new().refusing(move |record| record.starts_with('a') && index(record) >= keys);
         let table = table.failing_after(seconds(25));
@@ -182,6 +185,7 @@ async fn slow_failures_of_every_key_do_not_block_a_split() {
 // A17, B3, E5
 #[tokio::test(start_paused = true)]
 async fn two_instances_do_not_pass_a_shard_with_a_bad_leftover_back_and_forth() {
+    let (quiet, end): (u64, u64) = scaled((150, 210), (500, 600));
     for is_split in [false, true] {
         let harness = Harness::new(&["a", "z"]);
         let table = Table::new().refusing(|record| index(record) == 3);
@@ -190,10 +194,10 @@ async fn two_instances_do_not_pass_a_shard_with_a_bad_leftover_back_and_forth() 
         let serve = async |owner, from| {
             sleep(seconds(from)).await;
             let records = harness.instance(owner).subscribe(table.stream().remember_acks()).await;
-            Handle.run(records.close_on(sleep(seconds(600 - from))), &table).await.unwrap();
+            Handle.run(records.close_on(sleep(seconds(end - from))), &table).await.unwrap();
         };
         let go_on = async {
-            sleep(seconds(500)).await;
+            sleep(seconds(quiet)).await;
             if is_split {
                 harness.kinesis.split("a", ["b", "c"]);
                 harness.kinesis.split("z", ["x", "y"]);

@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures::{TryStreamExt, future::join};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -18,6 +18,7 @@ use crate::{
     Delivery, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::harness::{CapturedLogs, Harness, millis, name, reliable, seconds, works},
+        pipelines::pairs::pairs,
         sinks::database::{dead, during},
     },
     util::mutex::lock,
@@ -72,9 +73,9 @@ async fn only_a_failure_that_could_use_an_attempt_calls_the_check() {
     for (row, (settle, expected)) in outcomes.into_iter().enumerate() {
         let (harness, (stream, calls)) = (Harness::new(&["a"]), with_slow_check(&Table::new(), 2));
         let mut first = Some(settle);
-        let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(120)));
+        let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(scaled(50, 120))));
         let settled = records.map_ok(|record| first.take().unwrap_or(Delivery::ack)(record)).try_collect::<()>();
-        join(settled, trickle(&harness, 100, seconds(1))).await.0.unwrap();
+        join(settled, trickle(&harness, scaled(30, 100), seconds(1))).await.0.unwrap();
         scenes.expect(row, &lock(&calls).len(), &expected);
     }
     scenes.assert_all_right();
@@ -83,15 +84,16 @@ async fn only_a_failure_that_could_use_an_attempt_calls_the_check() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn during_an_outage_the_check_runs_once_a_second_and_one_call_at_a_time() {
-    for scene @ (ending, takes) in UNORDERED.into_iter().flat_map(|ending| [(ending, 2), (ending, 3_000)]) {
+    let (records, time): (usize, u64) = scaled((550, 130), (900, 200));
+    for scene @ (ending, takes) in pairs(&UNORDERED, &[2_u64, 3_000]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(10, 100));
         let (stream, calls) = with_slow_check(&table, takes);
-        join(ending.serve(&harness, stream, &table, 200), trickle(&harness, 900, millis(200))).await.0.unwrap();
+        join(ending.serve(&harness, stream, &table, time), trickle(&harness, records, millis(200))).await.0.unwrap();
         let (calls, least) = (lock(&calls).clone(), u128::from(takes.max(1_000)));
         assert!(calls.first().is_some_and(|first| (10_000..11_500).contains(first)), "{scene:?}: {calls:?}");
         assert!(calls.windows(2).all(|it| (least..=least + 1_000).contains(&(it[1] - it[0]))), "{scene:?}: {calls:?}");
         assert_eq!(calls.iter().filter(|at| **at >= 100_000).count(), 1, "{scene:?}: {calls:?}");
-        assert_eq!((table.len(), letters(&harness)), (900, 0), "{scene:?}");
+        assert_eq!((table.len(), letters(&harness)), (records, 0), "{scene:?}");
     }
 }
 
@@ -99,7 +101,7 @@ async fn during_an_outage_the_check_runs_once_a_second_and_one_call_at_a_time() 
 #[tokio::test(start_paused = true)]
 async fn a_check_that_hangs_or_panics_has_failed() {
     let mut scenes = Scenes::default();
-    for scene @ (ending, hangs) in UNORDERED.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+    for scene @ (ending, hangs) in pairs(&UNORDERED, &[false, true]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a3"));
         let start = Instant::now();
         let check = move || async move {
@@ -175,7 +177,7 @@ async fn an_outage_does_not_use_a_single_attempt_even_if_a_call_hangs_past_its_e
     let mut scenes = Scenes::default();
     // The calls of the outage hang from this millisecond on. The outage ends between two calls of the check.
     let starts = [u64::MAX, 25_000, 29_500];
-    for scene @ (ending, hangs_from) in UNORDERED.into_iter().flat_map(|ending| starts.map(|at| (ending, at))) {
+    for scene @ (ending, hangs_from) in pairs(&UNORDERED, &starts) {
         let harness = Harness::new(&["a"]);
         let table = Table::new().down(|time| (millis(5_000)..millis(30_700)).contains(&time));
         let hang = Box::new(move |time| seconds(if time >= millis(hangs_from) && time < seconds(31) { 20 } else { 0 }));

@@ -16,6 +16,7 @@ use crate::{
             harness::{Harness, millis, seconds},
             script::{Fault, Rule},
         },
+        pipelines::pairs::pairs,
         positions::exactly_once::sink::Sink,
         sinks::database::{dead, during},
     },
@@ -50,8 +51,7 @@ async fn run_in_order((ending, resequences): (Ending, bool), harness: &Harness, 
 async fn records_that_succeed_without_the_sink_do_not_hide_its_outage() {
     let mut scenes = Scenes::default();
     let endings = scaled(&UNORDERED[..], &ENDINGS[..]);
-    let programs = endings.iter().flat_map(|ending| [(*ending, Habit::Ignores), (*ending, Habit::Caches)]);
-    for scene @ (ending, habit) in programs {
+    for scene @ (ending, habit) in pairs(endings, &[Habit::Ignores, Habit::Caches]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().with(habit).down_during(5, 125));
         let produce = async {
             for at in 0..432 {
@@ -85,11 +85,10 @@ async fn a_job_that_skips_repeats_outlasts_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn a_bad_row_does_not_stop_a_custom_exactly_once_sink() {
     let mut scenes = Scenes::default();
-    for scene @ (ending, bad) in [Process, ProcessChunks, BatchLoop].into_iter().flat_map(|it| [(it, "a0"), (it, "a9")])
-    {
+    for scene @ (ending, bad) in pairs(&[Process, ProcessChunks, BatchLoop], &["a0", "a9"]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(move |record| record == bad));
         let records = harness.instance("me").subscribe(Sink::default().resumes(table.stream())).await;
-        let records = records.close_on(sleep(seconds(300))).resequence();
+        let records = records.close_on(sleep(seconds(scaled(150, 300)))).resequence();
         join(ending.run(records, &table), trickle(&harness, 30, seconds(2))).await.0.unwrap();
         scenes.expect(scene, &(table.len(), table.repeats(), dead(&harness)), &(29, 0, [bad.to_owned()].into()));
     }
@@ -126,7 +125,7 @@ async fn a_bad_first_record_does_not_stop_a_step_that_retries_in_place() {
 #[tokio::test(start_paused = true)]
 async fn a_bad_record_before_a_split_or_the_end_of_a_job_repeats_no_acknowledged_record() {
     let mut scenes = Scenes::default();
-    for scene @ (ending, is_job) in ENDINGS.into_iter().flat_map(|ending| [(ending, false), (ending, true)]) {
+    for scene @ (ending, is_job) in pairs(&ENDINGS, &[false, true]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a4"));
         put_with_keys(&harness, 5, 5);
         if !is_job {
@@ -144,9 +143,9 @@ async fn a_bad_record_before_a_split_or_the_end_of_a_job_repeats_no_acknowledged
 #[tokio::test(start_paused = true)]
 async fn max_attempts_is_a_true_maximum_on_a_quiet_stream() {
     let mut scenes = Scenes::default();
-    for scene @ (ending, attempts) in ENDINGS.into_iter().flat_map(|ending| [(ending, 1), (ending, 3)]) {
+    for scene @ (ending, attempts) in pairs(&ENDINGS, &[1, 3]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a2"));
-        let served = ending.serve(&harness, table.stream().max_attempts(attempts), &table, scaled(120, 1_800));
+        let served = ending.serve(&harness, table.stream().max_attempts(attempts), &table, scaled(80, 1_800));
         join(served, trickle(&harness, 3, seconds(5))).await.0.unwrap();
         let expected = (usize::try_from(attempts).unwrap(), 1, 2, 0);
         scenes.expect(scene, &(table.lone_calls("a2"), letters(&harness), table.len(), table.repeats()), &expected);

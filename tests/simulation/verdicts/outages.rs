@@ -1,20 +1,22 @@
 //! Good records stay, however long the sink is down.
 
 use futures::{StreamExt, future::join};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep};
 
 use super::{ENDINGS, ORDERED, Table, index, letters, put_with_keys};
 use crate::{
     Delivery, DeliveryStreamExt, KinesisError,
-    simulation::model::harness::{Harness, millis, name, seconds},
+    simulation::{
+        model::harness::{Harness, millis, name, seconds},
+        pipelines::pairs::pairs,
+    },
 };
 
 // B3, B6
 #[tokio::test(start_paused = true)]
 async fn a_job_whose_sink_stays_down_fails_at_its_deadline_and_leaves_its_records_to_the_next_run() {
-    let scenes = ENDINGS.into_iter().flat_map(|it| [(it, 300, 0), (it, 3, 0), (it, 300, 15)]);
-    for (ending, records, down_from) in sampled(2, scenes) {
+    for (ending, (records, down_from)) in pairs(&ENDINGS, &[(300, 0), (3, 0), (300, 15)]) {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, records, 20);
         let table = Table::new().down(move |time| (millis(down_from)..seconds(200)).contains(&time));
@@ -32,9 +34,10 @@ async fn a_job_whose_sink_stays_down_fails_at_its_deadline_and_leaves_its_record
 #[tokio::test(start_paused = true)]
 async fn a_job_outlasts_an_outage_that_is_longer_than_its_patience() {
     for ending in ENDINGS {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 150));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, scaled(50, 150)));
         put_with_keys(&harness, 30, 20);
-        ending.serve(&harness, table.stream().stop_at_tip(), &table, 3_600).await.unwrap();
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        ending.serve(&harness, stream.stop_at_tip(), &table, 3_600).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (30, 0), "{ending:?}");
     }
 }
@@ -42,8 +45,10 @@ async fn a_job_outlasts_an_outage_that_is_longer_than_its_patience() {
 // B3, H1
 #[tokio::test(start_paused = true)]
 async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
+    // The outage lasts for longer than the patience after the split.
+    let end: u64 = scaled(175, 905);
     for ending in ENDINGS {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, 905));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, end));
         let produce = async {
             put_with_keys(&harness, 10, 20);
             sleep(seconds(10)).await;
@@ -52,7 +57,7 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
             harness.kinesis.split("a", ["b", "c"]);
             harness.kinesis.put("b", 10);
         };
-        join(ending.serve(&harness, table.stream(), &table, 960), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, table.stream(), &table, end + 55, 321), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (321, 0, 0), "{ending:?}");
     }
 }
@@ -60,16 +65,18 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
-    let scenes = ENDINGS.map(|ending| (ending, 9, 200)).into_iter().chain(ORDERED.map(|ending| (ending, 90, 20)));
+    // The small size still outlasts the patience, and its long pause outlasts the five attempts.
+    let (outage, long, short): (u64, u64, u64) = scaled((180, 20, 2), (1_800, 200, 20));
+    let scenes = ENDINGS.map(|ending| (ending, 9, long)).into_iter().chain(ORDERED.map(|ending| (ending, 90, short)));
     for (ending, records, pause) in scenes {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, 1_805));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, outage + 5));
         let produce = async {
             for _ in 0..=records {
                 put_with_keys(&harness, 1, 1);
                 sleep(seconds(pause)).await;
             }
         };
-        join(ending.serve(&harness, table.stream(), &table, 1_900), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, table.stream(), &table, outage + 100, records + 1), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records + 1, 0), "{ending:?}, {records}");
     }
 }
@@ -79,8 +86,9 @@ async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
 async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
     let mut lost = Vec::new();
     // The milliseconds of each phase, the seconds of flapping, and the milliseconds between two records.
-    let scenes = [(300, 3, 0), (700, 5, 100), (1_000, 6, 200), (1_500, 10, 500), (2_500, 12, 100), (400, 12, 300)];
-    for (ending, scene @ (phase, flaps_for, pause)) in ENDINGS.into_iter().flat_map(|it| scenes.map(|at| (it, at))) {
+    let scenes: [(u128, u64, u64); 6] =
+        [(300, 3, 0), (700, 5, 100), (1_000, 6, 200), (1_500, 10, 500), (2_500, 12, 100), (400, 12, 300)];
+    for (ending, scene @ (phase, flaps_for, pause)) in pairs(&ENDINGS, &scenes) {
         let harness = Harness::new(&["a"]);
         let table = Table::new().down(move |time| {
             let is_down_phase = (time.as_millis() / phase).is_multiple_of(2);
@@ -92,7 +100,7 @@ async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
                 sleep(millis(pause)).await;
             }
         };
-        join(ending.serve(&harness, table.stream(), &table, 200), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, table.stream(), &table, 200, 300), produce).await.0.unwrap();
         lost.extend((table.len() < 300).then(|| (ending, scene, letters(&harness), table.len())));
     }
     assert_eq!(lost, []);

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use futures::{TryStreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{
@@ -10,7 +11,10 @@ use super::{
 };
 use crate::{
     Batch, BatchFailures, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
-    simulation::model::harness::{Harness, millis, next, seconds},
+    simulation::{
+        model::harness::{Harness, millis, next, seconds},
+        pipelines::pairs::pairs,
+    },
     util::mutex::lock,
 };
 
@@ -18,9 +22,11 @@ use crate::{
 #[tokio::test(start_paused = true)]
 async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
     // The records, the milliseconds between them, and the attempts.
-    let scenes = [(300, 0, 5), (300, 10, 5), (300, 0, 1), (300, 10, 2), (8, 0, 5), (3_000, 2, 5)];
+    let scenes: [(usize, u64, u32); 6] =
+        [(300, 0, 5), (300, 10, 5), (300, 0, 1), (300, 10, 2), (8, 0, 5), (scaled(900, 3_000), 2, 5)];
+    let later: usize = scaled(6, 20);
     let mut outcomes = Scenes::default();
-    for (ending, scene) in [BatchLoop, ChunkLoop].into_iter().flat_map(|it| scenes.map(|scene| (it, scene))) {
+    for (ending, scene) in pairs(&[BatchLoop, ChunkLoop], &scenes) {
         let (harness, (records, pause, attempts)) = (Harness::new(&["a"]), scene);
         let table = Table::new().refusing(move |record| index(record) % 60 == 7 && index(record) < records);
         let produce = async {
@@ -28,14 +34,15 @@ async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
                 put_with_keys(&harness, 1, 1);
                 sleep(millis(pause)).await;
             }
-            for _ in 0..20 {
+            for _ in 0..later {
                 sleep(seconds(10)).await;
                 put_with_keys(&harness, 1, 1);
             }
         };
-        join(ending.serve(&harness, table.stream().max_attempts(attempts), &table, 300), produce).await.0.unwrap();
+        let served = ending.serve_all(&harness, table.stream().max_attempts(attempts), &table, 300, records + later);
+        join(served, produce).await.0.unwrap();
         let bad = records.div_ceil(60);
-        outcomes.expect((ending, scene), &(table.len(), letters(&harness)), &(records + 20 - bad, bad));
+        outcomes.expect((ending, scene), &(table.len(), letters(&harness)), &(records + later - bad, bad));
     }
     outcomes.assert_all_right();
 }
@@ -46,14 +53,15 @@ async fn a_last_attempt_waits_for_a_chunk_that_fails_at_a_timeout() {
     let harness = Harness::new(&["a"]);
     let table = Table::new().refusing(|record| (10..16).contains(&index(record))).failing_after(seconds(30));
     put_with_keys(&harness, 16, 50);
+    let later: usize = scaled(16, 40);
     let produce = async {
-        for _ in 0..40 {
+        for _ in 0..later {
             sleep(seconds(50)).await;
             put_with_keys(&harness, 1, 1);
         }
     };
-    join(ChunkLoop.serve(&harness, table.stream(), &table, 2_400), produce).await.0.unwrap();
-    assert_eq!((table.len(), letters(&harness)), (50, 6));
+    join(ChunkLoop.serve_all(&harness, table.stream(), &table, 2_400, 16 + later), produce).await.0.unwrap();
+    assert_eq!((table.len(), letters(&harness)), (10 + later, 6));
 }
 
 // A7
