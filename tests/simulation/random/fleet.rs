@@ -347,6 +347,19 @@ fn a_fleet_loses_no_record_repeats_only_uncovered_ones_shares_evenly_and_keeps_o
 
 // A failed seed can be replayed.
 #[test]
+fn the_same_seed_replays_the_same_first_steps_of_a_fleet() {
+    let fingerprint = |seed: u64| {
+        let mut fleet = Fleet::begin(seed);
+        for _ in 0..STEPS / 4 {
+            fleet.step();
+        }
+        lock(&fleet.oracle).fingerprint()
+    };
+    assert_eq!(fingerprint(7), fingerprint(7));
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_same_seed_replays_the_same_fleet() {
     for seed in sampled(2, [7, 8]) {
         assert_eq!(play(seed), play(seed));

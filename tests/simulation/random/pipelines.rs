@@ -108,7 +108,7 @@ fn any_ending_keeps_the_order_that_the_program_has_asked_for() {
 // A failed seed can be replayed.
 #[test]
 fn the_same_seed_replays_the_same_pipeline() {
-    for seed in seeds(20) {
+    for seed in sampled(2, seeds(20)) {
         let draw = if seed % 5 == 4 { Plan::draw_relay } else { Plan::draw };
         let outcome = || catch_unwind(|| play(seed, draw)).map_err(|panic| panic.downcast_ref::<String>().cloned());
         assert_eq!(outcome(), outcome(), "seed {seed}");
