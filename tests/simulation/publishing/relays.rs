@@ -118,7 +118,9 @@ async fn succeed(harness: &Harness, keys: usize, target: &Arc<PutService>) {
 // P6, L7
 #[tokio::test(start_paused = true)]
 async fn a_relay_that_has_failed_sends_no_later_record_during_its_shutdown() {
-    let harness = live(150);
+    // The last records are young enough to be sent when the target is back.
+    let time: usize = scaled(40, 150);
+    let harness = live(time);
     let target = target_down(5..137);
     let (connection, publisher) = target.publisher();
     let broker = connection.join().unwrap();
@@ -128,7 +130,7 @@ async fn a_relay_that_has_failed_sends_no_later_record_during_its_shutdown() {
     connection.leave(broker).await.unwrap();
     let shutdown = failed_at.elapsed();
     succeed(&harness, 100, &target).await;
-    Copies::of(&target).assert_complete(7_500, 0);
+    Copies::of(&target).assert_complete(50 * time, 0);
     assert!(shutdown < seconds(1), "{shutdown:?}");
 }
 
@@ -178,7 +180,8 @@ async fn a_hand_over_ends_the_records_of_its_shard_alone() {
 // P6, E3
 #[tokio::test(start_paused = true)]
 async fn records_wait_while_their_lease_has_expired_and_continue_once_it_is_renewed() {
-    let harness = backlog(5_000);
+    let records = scaled(2_000, 5_000);
+    let harness = backlog(records);
     let target = target_down(0..0);
     let instance = harness.instance("me");
     let subscription = instance.subscribe(reliable()).await;
@@ -191,26 +194,29 @@ async fn records_wait_while_their_lease_has_expired_and_continue_once_it_is_rene
     assert_eq!(target.asked().len(), requests);
     instance.table.script.heal();
     timeout(seconds(60), run).await.unwrap_err();
-    Copies::of(&target).assert_complete(5_000, 0);
+    Copies::of(&target).assert_complete(records, 0);
 }
 
 // P6, B6
 #[tokio::test(start_paused = true)]
 async fn a_job_sends_all_its_records_although_its_leases_are_released_before() {
-    for (stream, taken) in [(horizon().stop_at_tip(), usize::MAX), (horizon(), 3_000)] {
-        let harness = backlog(3_000);
+    let records = scaled(1_000, 3_000);
+    for (stream, taken) in [(horizon().stop_at_tip(), usize::MAX), (horizon(), records)] {
+        let harness = backlog(records);
         let target = target_down(1..60);
         let subscription = harness.instance("me").subscribe(stream).await;
         relay(subscription.take(taken), 5, sink(&target, to())).await.unwrap();
-        Copies::of(&target).assert_complete(3_000, 0);
+        Copies::of(&target).assert_complete(records, 0);
     }
 }
 
 // P6, R6
 #[tokio::test(start_paused = true)]
 async fn a_stopped_relay_keeps_sending_if_no_start_will_resume_at_its_checkpoint() {
+    // At 100 records a second, the backlog outlasts the close.
+    let records = scaled(3_500, 5_000);
     for is_in_memory in [true, false] {
-        let harness = backlog(5_000);
+        let harness = backlog(records);
         let target = target_down(0..0);
         let subscription = if is_in_memory {
             in_memory(&harness, &MemoryLeaseStore::new(), "me").await
@@ -222,7 +228,7 @@ async fn a_stopped_relay_keeps_sending_if_no_start_will_resume_at_its_checkpoint
         sleep(seconds(5)).await;
         drop(closer.close().await);
         run.await.unwrap().unwrap();
-        Copies::of(&target).assert_complete(5_000, 0);
+        Copies::of(&target).assert_complete(records, 0);
     }
 }
 
@@ -321,7 +327,7 @@ async fn a_key_continues_once_its_failed_record_is_a_dead_letter() {
 #[tokio::test(start_paused = true)]
 async fn an_outage_of_the_target_uses_no_attempt_although_the_check_passes() {
     for kind in [FailureKind::Unreachable, FailureKind::Denied] {
-        let (harness, target) = (backlog(30), target_with(Outcome::Refused(kind), 0..300));
+        let (harness, target) = (backlog(30), target_with(Outcome::Refused(kind), 0..scaled(150, 300)));
         let stream = horizon().stop_at_tip().max_attempts(1).dead_letter("dead").sink_check(works);
         let mut subscription = harness.instance("me").subscribe(stream).await;
         let mut sink = sink(&target, to());
@@ -336,7 +342,7 @@ async fn an_outage_of_the_target_uses_no_attempt_although_the_check_passes() {
 // L7, P6
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_reports_no_loss_of_records_that_the_next_start_reads_again() {
-    let harness = backlog(10_000);
+    let harness = backlog(scaled(4_000, 10_000));
     let logs = CapturedLogs::new();
     let (connection, publisher) = target_down(0..0).publisher();
     let subscription = harness.instance("me").subscribe(horizon()).await;

@@ -52,7 +52,7 @@ async fn after_half_a_minute_at_the_bound_a_warning_names_the_oldest_open_record
     let mut held = take(&mut subscription, 4).await;
     sleep(seconds(29)).await;
     assert_eq!(logged.with("is stalled"), Vec::<String>::new());
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(100, 600))).await;
     let said = logged.with("is stalled");
     assert_eq!(said.len(), 1);
     assert!(["stream=s", "shard=a", "sequence_number=a0"].iter().all(|word| said[0].contains(word)), "{said:?}");
@@ -73,7 +73,7 @@ async fn a_record_that_is_not_settled_for_five_minutes_is_named_once() {
     let mut held = take(&mut subscription, 3).await;
     sleep(seconds(299)).await;
     assert_eq!(logged.with(WORDS), Vec::<String>::new());
-    sleep(seconds(600)).await;
+    sleep(seconds(scaled(320, 600))).await;
     let said = logged.with(WORDS);
     assert_eq!(said.len(), 1, "{said:?}");
     let words = ["WARN", "stream=s", "shard=a", "sequence_number=a0", "open=3"];
@@ -266,11 +266,11 @@ async fn shards_take_turns_also_if_each_waits_for_room_for_longer_than_an_iterat
     }
     let me = harness.instance("me");
     let mut subscription = me.subscribe(horizon().read_limit(1).max_buffered_bytes(1 << 20)).await;
-    let (turns, mut of_b) = (scaled(6, 20), 0);
+    let (turns, mut of_b) = (scaled(4, 20), 0);
     for _ in 0..turns {
         let record = next(&mut subscription).await;
         of_b += usize::from(record.shard().as_str() == "b");
-        sleep(seconds(400)).await;
+        sleep(seconds(scaled(320, 400))).await;
         record.ack();
     }
     assert_eq!(of_b, turns / 2);

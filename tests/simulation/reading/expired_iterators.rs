@@ -105,9 +105,9 @@ async fn a_consumer_that_pauses_longer_than_an_iterator_lives_gets_every_record_
     let me = harness.instance("me");
     let mut subscription = me.subscribe(horizon().read_limit(3)).await;
     let mut taken = take(&mut subscription, 1).await;
-    sleep(seconds(1_000)).await;
+    sleep(seconds(scaled(330, 1_000))).await;
     taken.extend(take(&mut subscription, 9).await);
-    sleep(seconds(1_000)).await;
+    sleep(seconds(scaled(330, 1_000))).await;
     taken.extend(within(&mut subscription, seconds(60)).await);
     assert_eq!(names(&taken), range("a", 0..20));
     assert!(me.service.places("a").len() > 2);
@@ -119,7 +119,7 @@ async fn a_slow_consumer_does_not_expire_the_iterator_of_an_idle_shard() {
     let harness = Harness::new(&["a"]);
     let me = harness.instance("me");
     let mut subscription = me.subscribe(latest()).await;
-    sleep(seconds(scaled(700, 2_000))).await;
+    sleep(seconds(scaled(400, 2_000))).await;
     assert_eq!(me.service.places("a"), ["Latest"]);
     harness.kinesis.put("a", 1);
     assert_eq!(names(&take(&mut subscription, 1).await), ["a0"]);

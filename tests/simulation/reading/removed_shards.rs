@@ -1,5 +1,6 @@
 //! Shards that left the stream, the removal of their rows, and listings that only seem to lack shards (H4, H6).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep};
 
 use crate::simulation::model::{script::Rule, scripted_service::ServiceOp};
@@ -89,7 +90,7 @@ async fn a_leased_shard_that_is_gone_is_reported_once_and_its_children_start() {
     harness.kinesis.forget("a");
     let (said, gone) = settle(&mut subscription, seconds(3)).await;
     assert_eq!((said, gone), (vec!["b0".to_owned(), "c0".to_owned()], vec!["a".to_owned()]));
-    assert_eq!(settle(&mut subscription, seconds(600)).await, (Vec::new(), Vec::new()));
+    assert_eq!(settle(&mut subscription, seconds(scaled(150, 600))).await, (Vec::new(), Vec::new()));
     assert_eq!((harness.owner("a").await, harness.checkpoint("a").await), (String::new(), "after a0".into()));
 }
 

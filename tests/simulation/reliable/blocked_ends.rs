@@ -1,6 +1,7 @@
 //! Bad records at the end of a closed shard or of a bounded read are given up, and an outage there is waited out.
 
 use futures::{StreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::{Sink, run};
@@ -105,7 +106,7 @@ async fn a_declared_outage_keeps_waiting() {
     let (harness, sink) = split_after_bad_records();
     let subscription = harness.instance("me").subscribe(reliable().dead_letter("dead").sink_check(works)).await;
     let write = async |record: &Delivery| sink.write(record).map_err(HandlerError::unavailable);
-    subscription.close_on(sleep(QUARTER_HOUR)).handle(8, write).await.unwrap();
+    subscription.close_on(sleep(scaled(Duration::from_mins(4), QUARTER_HOUR))).handle(8, write).await.unwrap();
     assert_eq!((sink.len(), harness.kinesis.written().len()), (180, 0));
 }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
+use kinesis_stream_seeds::sampled;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -53,8 +54,10 @@ const HOLDERS: [Holder; 7] = [
 #[tokio::test(start_paused = true)]
 async fn only_ok_acknowledges_and_only_once_the_future_has_returned() {
     let endings = ["ok", "error", "panic", "cancelled", "never polled"];
-    for ((number, hold), ending) in HOLDERS.iter().enumerate().flat_map(|hold| endings.map(|ending| (hold, ending))) {
-        for (records, drops_early) in [(1, true), (1, false), (3, true), (3, false)] {
+    let scopes = HOLDERS.iter().enumerate().flat_map(|hold| endings.map(|ending| (hold, ending)));
+    let drops: [(usize, bool); 4] = [(1, true), (1, false), (3, true), (3, false)];
+    for (row, ((number, hold), ending)) in scopes.enumerate() {
+        for (records, drops_early) in sampled(4, drops.into_iter().cycle().skip(row).take(4)) {
             let case = format!("holder {number}, {ending}, {records} records, early: {drops_early}");
             let (harness, mut subscription) = subscribed(records, horizon()).await;
             let held = hold(take(&mut subscription, records).await);

@@ -165,8 +165,8 @@ async fn the_key_of_a_record_that_becomes_too_old_goes_on() {
         }
         Ok(what)
     });
-    let mut done = Vec::new();
-    while let Ok(Some(result)) = timeout(LIMIT * 4, work.next()).await {
+    let (mut done, rest) = (Vec::<String>::new(), scaled(seconds(30), LIMIT * 4));
+    while let Ok(Some(result)) = timeout(if done.len() < 2 { LIMIT * 4 } else { rest }, work.next()).await {
         done.extend(result.ok());
     }
     assert_eq!(done, ["a0 at 0", "a1 at 600"]);
@@ -176,7 +176,7 @@ async fn the_key_of_a_record_that_becomes_too_old_goes_on() {
 // A8, A7, A14, B13
 #[tokio::test(start_paused = true)]
 async fn a_record_that_becomes_too_old_in_an_overloaded_map_retrying_has_its_failures_as_attempts() {
-    for (nacks, failures) in [(0, 0), (0, 1), (0, 4), (2, 0), (2, 2)] {
+    for (nacks, failures) in sampled(2, [(0, 0), (0, 1), (0, 4), (2, 0), (2, 2)]) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
         let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;

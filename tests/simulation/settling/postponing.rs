@@ -1,6 +1,7 @@
 //! Records that the user postpones with `nack_after` (A7).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -10,7 +11,9 @@ use crate::{
 };
 
 /// How often a record is postponed by a minute. That outlasts the five attempts.
-const ROUNDS: u128 = 12;
+fn rounds() -> u128 {
+    scaled(6, 12)
+}
 
 /// Dead letters, and therefore five attempts.
 fn with_dead_letters() -> KinesisStream {
@@ -72,11 +75,11 @@ async fn the_user_sets_the_pause_of_a_redelivery() {
 #[tokio::test(start_paused = true)]
 async fn postponing_again_and_again_uses_no_attempt_and_opens_no_outage() {
     let ways: [fn(Delivery); 2] = [postpone, postpone_a_part];
-    for (postpone, one_in) in ways.into_iter().flat_map(|way| [(way, 10), (way, 1)]) {
+    for (postpone, one_in) in sampled(3, ways.into_iter().flat_map(|way| [(way, 10), (way, 1)])) {
         let (harness, logs) = (Harness::new(&["a"]), CapturedLogs::new());
         harness.kinesis.put("a", 200);
         let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
-        for round in 0..=ROUNDS {
+        for round in 0..=rounds() {
             for index in (0..200).step_by(if round == 0 { 1 } else { one_in }) {
                 let record = next(&mut subscription).await;
                 // An open breaker would let only probes through, at its own pace.
@@ -85,14 +88,14 @@ async fn postponing_again_and_again_uses_no_attempt_and_opens_no_outage() {
                     (&*format!("a{index}"), 1, round * 60),
                     "one in {one_in}"
                 );
-                if round < ROUNDS && index % one_in == 0 {
+                if round < rounds() && index % one_in == 0 {
                     postpone(record);
                 } else {
                     record.ack();
                 }
             }
             assert_no_failure(&harness, &subscription.stats(), &logs);
-            assert!(round == ROUNDS || harness.checkpoint("a").await == "at a0");
+            assert!(round == rounds() || harness.checkpoint("a").await == "at a0");
         }
         assert!(subscription.close().await.is_clean());
         // The spans of its tasks must not outlive the captured log.
@@ -110,12 +113,12 @@ async fn postponing_batches_again_and_again_uses_no_attempt_and_opens_no_outage(
         let subscription = harness.instance("me").subscribe(with_dead_letters()).await;
         let (stats, closer) = (subscription.stats_handle(), subscription.closer());
         let mut batches = subscription.batches(10).unwrap();
-        for round in 0..=ROUNDS {
+        for round in 0..=rounds() {
             for index in (0..20).step_by(if round == 0 { 1 } else { one_in }) {
                 let batch = timeout(seconds(61), batches.next()).await.unwrap().unwrap().unwrap();
                 let attempts: Vec<u32> = batch.iter().map(Delivery::attempt).collect();
                 assert_eq!((attempts, harness.millis() / 1_000), (vec![1; 10], round * 60), "one in {one_in}");
-                if round < ROUNDS && index % one_in == 0 {
+                if round < rounds() && index % one_in == 0 {
                     batch.nack_after(seconds(60));
                 } else {
                     batch.ack();
@@ -138,7 +141,7 @@ async fn postponements_neither_use_attempts_nor_give_any_back() {
         let mut subscription = harness.instance("me").subscribe(stream).await;
         let mut record = next(&mut subscription).await;
         for attempt in 1..=attempts {
-            for _ in 0..6 {
+            for _ in 0..scaled(2, 6) {
                 postpone(record);
                 record = next(&mut subscription).await;
                 assert_eq!((name(&record), record.attempt()), ("a0", attempt));

@@ -1,7 +1,7 @@
 //! A slow sink sets the pace (B1).
 
 use futures::{TryStreamExt, future::join};
-use kinesis_stream_seeds::scaled;
+use kinesis_stream_seeds::{sampled, scaled};
 
 use super::database::{Database, Shape, cases, during, produce};
 use crate::simulation::model::harness::{Harness, horizon, millis, seconds};
@@ -9,7 +9,7 @@ use crate::simulation::model::harness::{Harness, horizon, millis, seconds};
 // B1
 #[tokio::test(start_paused = true)]
 async fn batches_grow_while_the_sink_is_busy() {
-    let (records, end) = scaled((2_400, 130_000), (9_600, 490_000));
+    let (records, end) = scaled((1_200, 70_000), (9_600, 490_000));
     for (shape, stream) in cases(&[Shape::Halving, Shape::Mapped, Shape::InOrder, Shape::Batches, Shape::Chunks]) {
         let harness = Harness::new(&["a"]);
         let database = Database::taking(2_000);
@@ -26,6 +26,8 @@ async fn batches_grow_while_the_sink_is_busy() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_hangs_leaves_the_records_in_kinesis() {
     let shapes = [Shape::Halving, Shape::Mapped, Shape::InOrder, Shape::Batches, Shape::Chunks, Shape::ByShard];
+    // The small size is still twice as many bytes as may be held.
+    let records: usize = scaled(400, 1_000);
     for (shape, stream) in cases(&shapes) {
         let harness = Harness::new(&["a"]);
         let database = Database { hung: 0..60_000, ..Database::default() };
@@ -34,7 +36,7 @@ async fn a_call_that_hangs_leaves_the_records_in_kinesis() {
         let subscription = harness.instance("me").subscribe(stream.max_buffered_bytes(4 << 20)).await;
         let stats = subscription.stats_handle();
         let script = async {
-            for record in 0..1_000 {
+            for record in (0..).take(records) {
                 harness.until(record * pause).await;
                 harness.kinesis.put_bytes("a", 40 << 10);
             }
@@ -44,7 +46,7 @@ async fn a_call_that_hangs_leaves_the_records_in_kinesis() {
             harness.until(120_000).await;
         };
         during(database.fill(&harness, subscription, shape, 25), script).await;
-        database.log().assert_each_once(1_000);
+        database.log().assert_each_once(records);
     }
 }
 
@@ -136,8 +138,8 @@ async fn a_hand_over_under_a_slow_sink_repeats_nothing() {
 // A8
 #[tokio::test(start_paused = true)]
 async fn halving_slows_down_while_every_call_fails() {
-    for (shape, stream) in cases(&Shape::PROCESS) {
-        for shards in [&["a"][..], &["a", "b", "c", "d"]] {
+    for (row, (shape, stream)) in cases(&Shape::PROCESS).enumerate() {
+        for shards in sampled(2, [&["a"][..], &["a", "b", "c", "d"]].into_iter().cycle().skip(row).take(2)) {
             let (harness, database) = (Harness::new(shards), Database { down: 0..20_000, ..Database::taking(1) });
             for shard in shards {
                 harness.kinesis.put(shard, 2_000 / shards.len());

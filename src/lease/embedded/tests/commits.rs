@@ -95,10 +95,10 @@ async fn renewals_do_not_grow_the_file() {
     let store = EmbeddedLeaseStore::open(folder.file()).unwrap();
     taken(&store, 100).await;
     let shards: Vec<Held> = (0..100).map(held).collect();
-    for _ in 0..300 {
+    for _ in 0..scaled(150, 300) {
         join_all(shards.iter().map(|held| store.renew(held))).await;
     }
-    // Ten kilobytes of rows, written 300 times.
+    // Ten kilobytes of rows, written at least 150 times.
     let size = fs::metadata(folder.file()).unwrap().len();
     assert!(size < 1_000_000, "{size}");
 }

@@ -1,5 +1,6 @@
 //! Listings that fail, lag or lack a shard (H4, H6).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{settle, split, vec_of};
@@ -103,7 +104,7 @@ async fn failed_listings_make_no_shard_gone_and_delete_no_row() {
     harness.kinesis.put("d", 1);
     let (said, gone) = settle(&mut mine, seconds(3)).await;
     assert_eq!((said, gone), (vec!["d0".to_owned()], Vec::new()));
-    let (said, gone) = settle(&mut others, seconds(300)).await;
+    let (said, gone) = settle(&mut others, seconds(scaled(150, 300))).await;
     assert_eq!((said, gone), (Vec::new(), Vec::new()));
     assert_eq!(
         (harness.checkpoint("a").await, harness.checkpoint("b").await),

@@ -93,7 +93,7 @@ impl ConsumerRun {
 // A3, A7, X2, L12
 #[tokio::test(start_paused = true)]
 async fn under_random_faults_no_checkpoint_passes_a_record_that_is_neither_settled_nor_a_dead_letter() {
-    for seed in sampled(2, seeds(100)) {
+    for seed in sampled(4, seeds(100)) {
         let mut run = ConsumerRun::new(seed);
         let mut runs = 0;
         while run.check().await < 40 {

@@ -15,7 +15,10 @@ use crate::{
             harness::{Harness, horizon, seconds, works},
             limit::Limit,
         },
-        pipelines::steps::{Item, Transactions, index, items, to_end},
+        pipelines::{
+            pairs::pairs,
+            steps::{Item, Transactions, index, items, to_end},
+        },
         sinks::database::dead,
     },
     sinks::database::recovery::{DatabaseFailure, FaultKind},
@@ -126,13 +129,11 @@ async fn a_limit_of_requests_with_retry_after_is_not_spent_on_small_batches() {
         (|_, at| at < 60_000, seconds(120)),
         (|_, at| (2_000..62_000).contains(&at), seconds(100)),
     ];
-    for (refuses, within) in table {
-        for shards in [1, 4] {
-            let limited = Service::new(Limit::Requests { per_second: 1, burst: 1 });
-            let service = Service { refuses, retry_after: seconds(1), ..limited };
-            store(Step::Process, (shards, 6_000), &service).await;
-            assert!(service.start.elapsed() < within);
-        }
+    for ((refuses, within), shards) in pairs(&table, &[1, 4]) {
+        let limited = Service::new(Limit::Requests { per_second: 1, burst: 1 });
+        let service = Service { refuses, retry_after: seconds(1), ..limited };
+        store(Step::Process, (shards, 6_000), &service).await;
+        assert!(service.start.elapsed() < within);
     }
 }
 

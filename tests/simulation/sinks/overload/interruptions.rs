@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{Program, Service, TOO_MANY, backlog, one_attempt, readme};
@@ -26,12 +27,13 @@ async fn refused_items_and_batches_keep_their_slots() {
     let names = |service: &Service| service.log().sent.iter().map(|(name, _)| name.clone()).collect::<BTreeSet<_>>();
     for program in Program::OF_ITEMS {
         let service = Service::refusing(|_, _| true);
-        run_for(60, service.run(program, items(backlog(1, 100).instance("me").subscribe(readme()).await))).await;
+        run_for(scaled(20, 60), service.run(program, items(backlog(1, 100).instance("me").subscribe(readme()).await)))
+            .await;
         assert_eq!(names(&service), BTreeSet::from_iter(range("a", 0..32)), "{program:?}");
     }
     let service = Service::refusing(|_, _| true);
     let batches = items(backlog(4, 100).instance("me").subscribe(readme()).await).batches(5).unwrap();
-    run_for(60, batches.process(2, async |batch| service.post_all(&batch).await)).await;
+    run_for(scaled(20, 60), batches.process(2, async |batch| service.post_all(&batch).await)).await;
     assert_eq!(names(&service).len(), 10);
 }
 
@@ -45,7 +47,7 @@ async fn retry_after_is_honoured_up_to_five_minutes_while_other_calls_succeed() 
         let script = async {
             harness.until(15_000).await;
             harness.kinesis.put("a", 5);
-            harness.until(310_000).await;
+            harness.until(if asked == Duration::MAX { 310_000 } else { scaled(50_000, 310_000) }).await;
         };
         during(service.run(Program::Handle, items(subscription)), script).await;
         let calls = service.calls_for("a0");
@@ -161,7 +163,7 @@ async fn max_age_ends_the_wait_as_too_old_says() {
 async fn a_job_waits_for_its_refused_items_and_a_stop_only_for_the_drain() {
     for program in [Program::Handle, Program::InKeyOrder, Program::Process, Program::InOrder] {
         let logs = CapturedLogs::new();
-        let service = Service::refusing(|_, at| at < 90_000);
+        let service = Service::refusing(|_, at| at < scaled(45_000, 90_000));
         let records = items(backlog(1, 100).instance("me").subscribe(readme()).await);
         to_end(service.run(program, records.take(10).boxed())).await.unwrap();
         assert_eq!(service.stored().len(), 10, "{program:?}");

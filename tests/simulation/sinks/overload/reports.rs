@@ -3,7 +3,7 @@
 mod falling_behind;
 
 use futures::StreamExt;
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{Program, Refuses, Service, TOO_MANY, backlog, readme};
@@ -85,7 +85,7 @@ async fn a_batch_that_waits_for_the_retries_of_other_batches_is_still_reported_a
     let stats = subscription.stats_handle();
     let watch = async {
         sleep(seconds(130)).await;
-        for second in 130..400 {
+        for second in 130..scaled(220, 400) {
             let health = stats.snapshot().health().to_string();
             assert!(health.contains("keeps refusing"), "{second} s: {health}");
             sleep(seconds(1)).await;

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use futures::future::join;
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{sleep, timeout};
 
 use super::{Service, TOO_MANY, backlog};
@@ -14,7 +14,10 @@ use crate::{
             harness::{Harness, down_during, horizon, millis, reliable, seconds},
             limit::Limit,
         },
-        pipelines::steps::{Item, index, items, to_end},
+        pipelines::{
+            pairs::pairs,
+            steps::{Item, index, items, to_end},
+        },
     },
     util::mutex::lock,
 };
@@ -42,12 +45,18 @@ async fn batches_within_the_burst_of_a_tenant_get_through_and_delay_no_other_ten
     assert!(*lock(&others_done_at) < 2_000);
 }
 
-/// Feeds `process` 100 records a second for two minutes, batched by tenant. One record in `others_every` belongs to a
-/// healthy tenant, and the rest to one that is down for the first 90 s. Checks that every record is written. Returns
-/// how late the healthy tenant's records are at worst, in milliseconds, and whether delivery was paused.
+/// How long a tenant is down, in milliseconds. The small size still outlasts five attempts and the stall limit.
+fn downtime() -> u128 {
+    scaled(31_000, 90_000)
+}
+
+/// Feeds `process` 100 records a second, batched by tenant. One record in `others_every` belongs to a healthy tenant,
+/// and the rest to one that is down for the first [`downtime`]. Checks that every record is written. Returns how late
+/// the healthy tenant's records are at worst, in milliseconds, and whether delivery was paused.
 async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128, bool) {
+    let (puts, time): (usize, u64) = scaled((350, 100), (1_200, 200));
     let harness = Harness::new(&["a"]);
-    let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(200)));
+    let records = harness.instance("me").subscribe(stream).await.close_on(sleep(seconds(time)));
     let stats = records.stats_handle();
     let is_healthy = move |item: &Item| (index(item) + 1).is_multiple_of(others_every);
     let (worst, written) = (Mutex::new(0), Mutex::new(0));
@@ -57,7 +66,7 @@ async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128
         if is_healthy(first) {
             let mut worst = lock(&worst);
             *worst = (harness.millis() - index(first) as u128 / 10 * 100).max(*worst);
-        } else if harness.millis() < 90_000 {
+        } else if harness.millis() < downtime() {
             return Ok(BatchFailures::all("connection refused"));
         }
         *lock(&written) += batch.len();
@@ -65,7 +74,7 @@ async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128
     });
     let produce = async {
         let mut was_paused = false;
-        for _ in 0..1_200 {
+        for _ in 0..puts {
             harness.kinesis.put("a", 10);
             sleep(millis(100)).await;
             was_paused |= stats.snapshot().sink_failure.is_some_and(|failure| failure.is_paused);
@@ -74,25 +83,25 @@ async fn with_a_tenant_down(stream: KinesisStream, others_every: usize) -> (u128
     };
     let (result, was_paused) = join(process.into_future(), produce).await;
     result.unwrap();
-    assert_eq!((*lock(&written), harness.kinesis.written().len()), (12_000, 0));
+    assert_eq!((*lock(&written), harness.kinesis.written().len()), (10 * puts, 0));
     (*lock(&worst), was_paused)
 }
 
 // B3, B10
 #[tokio::test(start_paused = true)]
 async fn a_tenant_that_is_down_delays_no_other_however_few_records_they_have() {
-    for others_every in sampled(2, [1_000, 2, 100]) {
-        for stream in [reliable(), reliable().dead_letter("dead").max_attempts(u32::MAX)] {
-            let (delay, was_paused) = with_a_tenant_down(stream, others_every).await;
-            assert!(delay < 1_500 && !was_paused, "one in {others_every}: {delay} ms, paused: {was_paused}");
-        }
+    let streams = [reliable(), reliable().dead_letter("dead").max_attempts(u32::MAX)];
+    for (others_every, stream) in pairs(&[1_000, 100, 2], &streams) {
+        let (delay, was_paused) = with_a_tenant_down(stream, others_every).await;
+        assert!(delay < 1_500 && !was_paused, "one in {others_every}: {delay} ms, paused: {was_paused}");
     }
 }
 
 // B3
 #[tokio::test(start_paused = true)]
 async fn with_limited_attempts_an_outage_of_all_groups_pauses_and_makes_no_dead_letter() {
-    assert!(with_a_tenant_down(reliable().dead_letter("dead").sink_check(down_during(0..90_000)), usize::MAX).await.1);
+    let stream = reliable().dead_letter("dead").sink_check(down_during(0..downtime()));
+    assert!(with_a_tenant_down(stream, usize::MAX).await.1);
 }
 
 // B3
