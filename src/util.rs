@@ -8,6 +8,7 @@
 //! - `escape`: escapes control characters in text from external sources.
 //! - `logical_time`: orders events across threads, without reading a clock.
 //! - `mutex`: locks a mutex, ignoring poisoning.
+//! - `on_drop`: runs a closure at the end of a scope.
 //! - `pool_wait`: lets a timeout report that the call was waiting for a pooled connection.
 //! - `redacted`: hides payloads and keys in `Debug` output, and removes quoted values from reasons in errors and logs.
 //! - `serialized`: serializes `Arc<str>` fields, with the `serde` feature.
@@ -31,6 +32,7 @@ pub(crate) mod digest;
 pub(crate) mod escape;
 pub(crate) mod logical_time;
 pub(crate) mod mutex;
+pub(crate) mod on_drop;
 pub(crate) mod pool_wait;
 pub(crate) mod redacted;
 #[cfg(feature = "serde")]

@@ -23,7 +23,7 @@ use crate::{
     engine::state::context::SubscriptionContext,
     error::KinesisError,
     types::close_report::CloseReport,
-    util::mutex::lock,
+    util::{mutex::lock, on_drop::OnDrop},
 };
 
 pub(crate) mod settings;
@@ -88,15 +88,6 @@ impl OpenConnection {
     /// Returns whether every broker is leaving, in which case no new broker may join.
     fn is_closing(&self) -> bool {
         !self.leaving.is_empty() && self.leaving.len() == self.brokers.len()
-    }
-}
-
-/// Removes a leaving broker from the connection on drop, so that this also happens if `leave` is cancelled.
-struct RemoveBrokerOnDrop<'a>(&'a Connection, BrokerId);
-
-impl Drop for RemoveBrokerOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.remove_broker(self.1);
     }
 }
 
@@ -221,7 +212,8 @@ impl Connection {
     pub(crate) async fn leave(&self, broker: BrokerId) -> Result<Vec<CloseReport>, KinesisError> {
         let started_at = Instant::now();
         let (own, failed_job) = self.mark_leaving(broker);
-        let remove_guard = RemoveBrokerOnDrop(self, broker);
+        // The broker must also be removed if this future is cancelled.
+        let remove_guard = OnDrop(|| self.remove_broker(broker));
         let reports = join_all(own.iter().map(|context| context.close())).await;
         drop(remove_guard);
         self.sinks.flush_all(self.is_closed(), sinks::wait_for_deadline(&own, started_at)).await?;

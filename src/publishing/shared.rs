@@ -35,7 +35,7 @@ use crate::{
         shared::state::SinkState,
         unreported::HandleId,
     },
-    util::{mutex::lock, watched::Watched},
+    util::{mutex::lock, on_drop::OnDrop, watched::Watched},
 };
 
 mod flush;
@@ -172,11 +172,22 @@ impl SinkShared {
     ) -> Result<impl Future<Output = Result<Published, PublishError>>, PublishError> {
         let (caller, outcome) = oneshot::channel();
         let wait_id = self.submit(record, Completion::Caller(caller), HandleId::default())?.wait_id;
-        let withdraw_guard = wait_id.map(|wait_id| WithdrawOnDrop { shared: self, wait_id });
+        let withdraw_guard = wait_id.map(|wait_id| OnDrop(move || self.withdraw(wait_id)));
         Ok(outcome.map(|outcome| {
             drop(withdraw_guard);
             outcome.expect("the sender resolves every record, also when it is dropped")
         }))
+    }
+
+    /// Withdraws the record of a dropped `publish` future, if it is still waiting for capacity.
+    fn withdraw(&self, wait_id: AdmissionWaitId) {
+        let withdrawn = self.state().withdraw(wait_id, Instant::now());
+        if withdrawn.is_some() {
+            // The records queued behind the withdrawn record may have been admitted, so wake the sender and the
+            // waiters.
+            self.sender_notify.notify_one();
+            self.settled_watermark.modify(|_| ());
+        }
     }
 
     /// Wakes the sender to send all accepted records without lingering. Returns the serial that the next record will
@@ -304,24 +315,6 @@ impl Drop for SinkShared {
         let records = *self.unreported_count.get_mut();
         if records > 1 {
             tracing::warn!(stream = %self.stream, records, "a dropped sink has ended with unpublished records");
-        }
-    }
-}
-
-/// Withdraws a record that is still waiting for capacity when its `publish` future is dropped.
-struct WithdrawOnDrop<'a> {
-    shared: &'a SinkShared,
-    wait_id: AdmissionWaitId,
-}
-
-impl Drop for WithdrawOnDrop<'_> {
-    fn drop(&mut self) {
-        let withdrawn = self.shared.state().withdraw(self.wait_id, Instant::now());
-        if withdrawn.is_some() {
-            // The records queued behind the withdrawn record may have been admitted, so wake the sender and the
-            // waiters.
-            self.shared.sender_notify.notify_one();
-            self.shared.settled_watermark.modify(|_| ());
         }
     }
 }

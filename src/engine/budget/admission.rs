@@ -44,7 +44,7 @@ use crate::{
         estimate::{Forecast, ResponseSizeStats},
         parked::{ParkId, ParkedPages},
     },
-    util::mutex::lock,
+    util::{mutex::lock, on_drop::OnDrop},
 };
 
 /// The maximum number of concurrent reads per subscription. Over HTTP/1.1, each read uses a file descriptor. This limit
@@ -180,7 +180,7 @@ impl ReadBudget {
         self.update(|state| {
             state.waiting.insert(position, QueuedRead { forecast, since: Instant::now(), grant_sender })
         });
-        let _queue_guard = AdmissionQueueGuard { budget: self, position };
+        let _queue_guard = OnDrop(|| _ = self.update(|state| state.waiting.remove(&position)));
         drop(previous_grant);
         let mut grant = grant.await.expect("a waiter leaves the queue without a grant only when its place is dropped");
         grant.tip_poll = poll;
@@ -355,18 +355,6 @@ impl BudgetState {
                 self.parked.remove(park_id, bytes);
             }
         }
-    }
-}
-
-/// Removes a read from the admission queue when dropped.
-struct AdmissionQueueGuard<'a> {
-    budget: &'a ReadBudget,
-    position: AdmissionPosition,
-}
-
-impl Drop for AdmissionQueueGuard<'_> {
-    fn drop(&mut self) {
-        self.budget.update(|state| state.waiting.remove(&self.position));
     }
 }
 

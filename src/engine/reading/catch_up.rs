@@ -1,16 +1,16 @@
 //! Tracks one reader's catch-up turn among the lagging shards (B10).
 
-use std::{
-    pin::pin,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::{pin::pin, sync::atomic::Ordering::Relaxed};
 
 use futures::FutureExt;
 use tokio::{task::coop::unconstrained, time::Instant};
 
-use crate::engine::{
-    budget::{CatchUpTurn, Forecast, MAX_TURN_BYTES},
-    state::shard::{Shard, ShardCounts},
+use crate::{
+    engine::{
+        budget::{CatchUpTurn, Forecast, MAX_TURN_BYTES},
+        state::shard::{Shard, ShardCounts},
+    },
+    util::on_drop::OnDrop,
 };
 
 /// A reader's current permission to read while its shard lags.
@@ -22,15 +22,6 @@ pub(super) enum CatchUpState {
     /// The number of bytes read since the shard was last at its tip. A burst of up to `MAX_TURN_BYTES` needs no turn.
     Burst(usize),
     Turn(CatchUpTurn),
-}
-
-/// Clears the shard's `awaits_turn` flag when dropped.
-struct AwaitsTurnGuard<'a>(&'a AtomicBool);
-
-impl Drop for AwaitsTurnGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Relaxed);
-    }
 }
 
 impl CatchUpState {
@@ -54,7 +45,7 @@ impl CatchUpState {
                 }
                 shard.update_counts(ShardCounts::clear_unanswered);
                 shard.awaits_turn.store(true, Relaxed);
-                let _guard = AwaitsTurnGuard(&shard.awaits_turn);
+                let _guard = OnDrop(|| shard.awaits_turn.store(false, Relaxed));
                 *self = Self::Turn(turn.await);
             }
         }

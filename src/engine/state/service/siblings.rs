@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     error::service::StoreError,
     lease::{Consistency, Endpoints, LeaseStore, Leases},
-    util::mutex::lock,
+    util::{mutex::lock, on_drop::OnDrop},
 };
 
 /// The leases that one instance holds or has requested.
@@ -76,16 +76,6 @@ pub(crate) struct SiblingSubscriptions {
 struct SharesByStream {
     streams: BTreeMap<Arc<str>, LeaseShares>,
     total: LeaseShares,
-}
-
-/// A guard that closes the pending batch, even if the future that leads the read is dropped. In that case the other
-/// waiters retry.
-struct ReadBatchGuard<'a>(&'a Mutex<Option<Vec<WaitingRead>>>);
-
-impl Drop for ReadBatchGuard<'_> {
-    fn drop(&mut self) {
-        *lock(self.0) = None;
-    }
 }
 
 impl Default for SiblingSubscriptions {
@@ -178,7 +168,8 @@ impl SiblingSubscriptions {
     /// The read is eventually consistent only if every waiter allows that. If the store has no such multi-stream call,
     /// each waiter receives `None` and reads its own stream.
     async fn run_batched_read(&self, store: &dyn LeaseStore, consumer: &str, window: Duration) {
-        let guard = ReadBatchGuard(&self.pending_batch);
+        // The batch must also close if the future that leads the read is dropped. The other waiters then retry.
+        let guard = OnDrop(|| *lock(&self.pending_batch) = None);
         sleep(window).await;
         let waiters = lock(&self.pending_batch).as_mut().map(mem::take).unwrap_or_default();
         drop(guard);
