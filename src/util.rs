@@ -5,6 +5,7 @@
 //! - `circuit`: a circuit breaker, which holds back calls after failures.
 //! - `clock`: wall-clock time. All other code measures time with tokio's monotonic clock.
 //! - `coop_snapshot`: detects whether the current task has yielded since a snapshot was taken.
+//! - `count_guard`: adds to a shared count for as long as a value lives.
 //! - `escape`: escapes control characters in text from external sources.
 //! - `logical_time`: orders events across threads, without reading a clock.
 //! - `mutex`: locks a mutex, ignoring poisoning.
@@ -28,6 +29,7 @@ pub(crate) mod backoff;
 pub(crate) mod circuit;
 pub(crate) mod clock;
 pub(crate) mod coop_snapshot;
+pub(crate) mod count_guard;
 pub(crate) mod digest;
 pub(crate) mod escape;
 pub(crate) mod logical_time;

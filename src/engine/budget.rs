@@ -32,6 +32,6 @@ pub(crate) use self::{
     admission::{AdmissionPosition, ReadBudget, ReadGrant},
     estimate::{Forecast, MAX_RESPONSE_BYTES, records_that_fit},
     returned::{ShardWaitingBytes, WaitingBytes, WaitingBytesGuard},
-    share::{ShardCount, ShardCountGuard, SharedLimitUsage},
+    share::{ShardCount, SharedLimitUsage},
     turns::{CatchUpTurn, CatchUpTurns, MAX_TURN_BYTES},
 };

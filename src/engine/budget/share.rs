@@ -14,6 +14,8 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
+use crate::util::count_guard::CountGuard;
+
 /// The maximum ratio of the amount that one shard holds to the free capacity.
 const MAX_HELD_TO_FREE_RATIO: usize = 7;
 
@@ -53,24 +55,13 @@ impl ShardCount {
     }
 
     /// Increments the count until the returned guard is dropped.
-    pub(crate) fn register(&self) -> ShardCountGuard {
-        self.0.fetch_add(1, Relaxed);
-        ShardCountGuard(self.clone())
+    pub(crate) fn register(&self) -> CountGuard {
+        CountGuard::new(&self.0, 1)
     }
 
     /// Returns whether both values share the same counter, and so belong to the same subscription.
     pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-/// Counts one shard in a [`ShardCount`] until it is dropped.
-#[derive(Debug)]
-pub(crate) struct ShardCountGuard(ShardCount);
-
-impl Drop for ShardCountGuard {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Relaxed);
     }
 }
 

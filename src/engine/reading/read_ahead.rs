@@ -14,13 +14,15 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::engine::{
-    budget::ShardCountGuard,
-    reading::reader::ShardReader,
-    state::{
-        page::Page,
-        shard::{GenerationOver, Shard},
+use crate::{
+    engine::{
+        reading::reader::ShardReader,
+        state::{
+            page::Page,
+            shard::{GenerationOver, Shard},
+        },
     },
+    util::count_guard::CountGuard,
 };
 
 /// A shard's pages in order, each paired with the shard. The stream ends when the shard reaches its end or the stop of
@@ -45,7 +47,7 @@ struct ReadAhead {
     generation: u64,
     next: NextPage,
     runtime: Handle,
-    count_guard: ShardCountGuard,
+    count_guard: CountGuard,
 }
 
 /// The state of the page that follows the page being processed.
@@ -58,7 +60,7 @@ enum NextPage {
 
 impl ReadAhead {
     /// Spawns a task on `runtime` that reads the next page, starting no earlier than `not_before`.
-    fn start(reader: ShardReader, not_before: Option<Instant>, runtime: Handle, count_guard: ShardCountGuard) -> Self {
+    fn start(reader: ShardReader, not_before: Option<Instant>, runtime: Handle, count_guard: CountGuard) -> Self {
         Self {
             shard: Arc::clone(reader.shard()),
             generation: reader.opening().generation,

@@ -18,6 +18,7 @@ use crate::{
         close_report::{CloseReport, PeerShard, Shortfall},
         id::ShardId,
     },
+    util::count_guard::CountGuard,
 };
 
 /// What the tasks and steps of a subscription have learned that decides the outcome of a job.
@@ -69,19 +70,11 @@ impl RangeProgress {
 }
 
 /// A guard that exists while a step of the library will return the job's outcome.
-#[derive(Debug)]
-pub(crate) struct ReportingStep(Arc<AtomicUsize>);
-
-impl Drop for ReportingStep {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Relaxed);
-    }
-}
+pub(crate) type ReportingStep = CountGuard;
 
 impl JobState {
     pub(crate) fn add_reporting_step(&self) -> ReportingStep {
-        self.reporting_steps.fetch_add(1, Relaxed);
-        ReportingStep(Arc::clone(&self.reporting_steps))
+        CountGuard::new(&self.reporting_steps, 1)
     }
 
     pub(crate) fn has_reporting_step(&self) -> bool {

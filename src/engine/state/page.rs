@@ -4,13 +4,7 @@
 mod open_aggregate;
 pub(crate) mod page_entry;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    vec,
-};
+use std::vec;
 
 use crate::{
     client::{
@@ -25,6 +19,7 @@ use crate::{
         state::page::{open_aggregate::OpenAggregate, page_entry::PageEntry},
     },
     types::{extended_sequence_number::ExtendedSequenceNumber, record::RetainedRecord},
+    util::count_guard::CountGuard,
 };
 
 /// The location and summary of an aggregated record in a page.
@@ -41,26 +36,6 @@ struct Deaggregation {
     is_enabled: bool,
     /// If set, only user records whose hash key is in this range are delivered.
     hash_keys: Option<ShardHashRange>,
-}
-
-/// A guard that adds a page's size to a gauge, and subtracts it again on drop.
-#[derive(Debug)]
-pub(crate) struct HeldBytes {
-    gauge: Arc<AtomicUsize>,
-    bytes: usize,
-}
-
-impl HeldBytes {
-    pub(crate) fn new(gauge: &Arc<AtomicUsize>, bytes: usize) -> Self {
-        gauge.fetch_add(bytes, Ordering::Relaxed);
-        Self { gauge: Arc::clone(gauge), bytes }
-    }
-}
-
-impl Drop for HeldBytes {
-    fn drop(&mut self) {
-        self.gauge.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
 }
 
 /// The undelivered records of one read. The size of the whole page counts against the subscription's budget until the
@@ -80,7 +55,8 @@ pub(crate) struct Page {
     /// The aggregated record whose user records are currently being delivered. `next` already points past it.
     open_aggregate: Option<Box<OpenAggregate>>,
     grant: ReadGrant,
-    _held: HeldBytes,
+    /// Counts the page's size in its shard's `bytes_held`.
+    _held: CountGuard,
 }
 
 /// Returns the user record `number` if it is in the first of `records`.
@@ -99,7 +75,7 @@ pub(crate) fn first_user_record(records: &PageRecords, number: &ExtendedSequence
 impl Page {
     /// Creates a page from the records of one read, and finds the KPL aggregated records in it. They are split only
     /// after a call to [`deaggregated`](Self::deaggregated).
-    pub(crate) fn new(generation: u64, records: PageRecords, grant: ReadGrant, held: HeldBytes) -> Self {
+    pub(crate) fn new(generation: u64, records: PageRecords, grant: ReadGrant, held: CountGuard) -> Self {
         let aggregate = |index| Some(Aggregate { index, contents: aggregate::contents(records.data(index)?)? });
         let aggregates: Vec<_> = (0..records.len()).filter_map(aggregate).collect();
         let (aggregates, deaggregation) = (aggregates.into_iter(), Deaggregation::default());

@@ -22,13 +22,14 @@ use crate::{
             shard_end::UnconfirmedEnds,
         },
         state::{
-            page::{HeldBytes, Page},
+            page::Page,
             shard::{GenerationOver, ShardCounts},
         },
     },
     error::{service::Action, work::SubscriptionWork},
     position::{Checkpoint, Origin},
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
+    util::count_guard::CountGuard,
 };
 
 /// The contents of one GetRecords response or one fan-out event.
@@ -122,8 +123,8 @@ impl ShardReader {
             return ReadStep::Stopped;
         }
         grant.mark_ready(held_bytes);
-        let held = HeldBytes::new(&self.shard.bytes_held, held_bytes);
-        let records = records.with_owned(HeldBytes::new(&self.context.gauges.page_bytes, held_bytes));
+        let held = CountGuard::new(&self.shard.bytes_held, held_bytes);
+        let records = records.with_owned(CountGuard::new(&self.context.gauges.page_bytes, held_bytes));
         let mut page = self.deaggregate(Page::new(self.opening.generation, records, grant, held), settled).await;
         let prepared = {
             let mut preparing = pin!(self.prepare_delivery(first, settled, page.len()));
