@@ -8,10 +8,12 @@ use crate::types::dead_letter::DeadLetter;
 
 type DeadLetterWriteError = Box<dyn Error + Send + Sync>;
 type DeadLetterFuture = BoxFuture<'static, Result<(), DeadLetterWriteError>>;
+type WriteFn = dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync;
 
 /// The type-erased function that was passed to `dead_letter_with`. Two values are equal if they share the same
 /// function.
-pub(crate) struct DeadLetterFunction(AssertUnwindSafe<Arc<dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync>>);
+#[derive(Clone)]
+pub(crate) struct DeadLetterFunction(Arc<AssertUnwindSafe<Box<WriteFn>>>);
 
 impl DeadLetterFunction {
     /// Wraps the user's `dead_letter_with` function, boxing its future and its error so that the settings can store it.
@@ -20,17 +22,11 @@ impl DeadLetterFunction {
         Fut: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<DeadLetterWriteError> + 'static,
     {
-        Self(AssertUnwindSafe(Arc::new(move |letter| write(letter).map_err(Into::into).boxed())))
+        Self(Arc::new(AssertUnwindSafe(Box::new(move |letter| write(letter).map_err(Into::into).boxed()))))
     }
 
     pub(crate) fn call(&self, letter: DeadLetter) -> DeadLetterFuture {
         (self.0.0)(letter)
-    }
-}
-
-impl Clone for DeadLetterFunction {
-    fn clone(&self) -> Self {
-        Self(AssertUnwindSafe(Arc::clone(&self.0)))
     }
 }
 

@@ -29,6 +29,7 @@ fn subscription_line(stats: &SubscriptionStats) -> MetricLine {
 }
 
 /// Accumulates a subscription's counts between two metric lines.
+#[derive(Default)]
 pub(super) struct SubscriptionTally {
     health_limits: HealthLimits,
     schedule: LineSchedule,
@@ -52,14 +53,7 @@ impl SubscriptionTally {
     /// Creates an empty `SubscriptionTally`, which accumulates one subscription's counts between CloudWatch metric
     /// lines. `health_limits` determine when a line reports the subscription as stalled.
     pub(super) fn new(health_limits: HealthLimits) -> Self {
-        Self {
-            health_limits,
-            schedule: LineSchedule::default(),
-            deltas: ShardCounterDeltas::default(),
-            reported: EventTotals::default(),
-            last_running: None,
-            has_ended: false,
-        }
+        Self { health_limits, ..Self::default() }
     }
 
     /// Returns whether the subscription's final line has been produced.

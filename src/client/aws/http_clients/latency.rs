@@ -20,7 +20,7 @@ const MAX_SILENCE_THRESHOLD: Duration = Duration::from_mins(1);
 
 /// Tracks recent latencies to decide how long a client may be silent before it gets a liveness check. The threshold
 /// grows while the service is slow, because each check would cost a new connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct PoolLatencyTracker {
     min_threshold: Duration,
     /// The length of the last silence that ended in a slow response, and when that response arrived.
@@ -35,12 +35,7 @@ impl PoolLatencyTracker {
     /// Creates a latency tracker for an HTTP client pool. `min_threshold` is how long a client may wait for data before
     /// it gets a liveness check, while the service is not slow.
     pub(super) fn new(min_threshold: Duration) -> Self {
-        Self {
-            min_threshold,
-            last_slow_response: Mutex::default(),
-            slow_upload_at: Mutex::default(),
-            slow_read_at: Mutex::default(),
-        }
+        Self { min_threshold, ..Self::default() }
     }
 
     /// Returns how long a client may be silent before it gets a liveness check. After a recent slow response, this is

@@ -5,10 +5,7 @@
 //! stream's owner can switch to AUTO at any time. So a user record is discarded only if a describe call, sent after its
 //! page arrived, reports another mode. When in doubt the record is delivered, which costs at most a duplicate.
 
-use std::sync::{
-    Once,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::{
     sync::Mutex,
@@ -29,22 +26,15 @@ const MIN_DESCRIBE_INTERVAL: Duration = Duration::from_secs(2);
 
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct KeyDistribution {
     /// Whether the stream was ever seen in AUTO mode. The flag is never cleared, because records written under AUTO
     /// stay in their shards after a switch back.
     was_auto: AtomicBool,
     /// When the last describe call was sent, and whether it succeeded.
     last_call: Mutex<Option<(Instant, bool)>>,
-    first_discard: Once,
-    first_failure: Once,
-}
-
-impl Default for KeyDistribution {
-    fn default() -> Self {
-        let (first_discard, first_failure) = (Once::new(), Once::new());
-        Self { was_auto: AtomicBool::new(false), last_call: Mutex::default(), first_discard, first_failure }
-    }
+    has_warned_of_discard: AtomicBool,
+    has_warned_of_failure: AtomicBool,
 }
 
 impl KeyDistribution {
@@ -100,14 +90,12 @@ impl KeyDistribution {
             }
         };
         let allows = is_known && !self.was_auto();
-        if allows {
-            self.first_discard.call_once(|| {
-                tracing::warn!(
-                    %stream,
-                    "user records of other shards are discarded: unless the KPL wrote them around a split or merge, \
-                     they are lost. `foreign_hash_keys` in `stats()` counts them (logged once)"
-                );
-            });
+        if allows && !self.has_warned_of_discard.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                %stream,
+                "user records of other shards are discarded: unless the KPL wrote them around a split or merge, \
+                 they are lost. `foreign_hash_keys` in `stats()` counts them (logged once)"
+            );
         }
         allows
     }
@@ -122,13 +110,13 @@ impl KeyDistribution {
             Ok(Err(failure)) => ErrorChain(&failure).to_string(),
             Err(_) => format!("no answer within {DESCRIBE_TIMEOUT:?}"),
         };
-        self.first_failure.call_once(|| {
+        if !self.has_warned_of_failure.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 %stream, %error,
                 "user records of other shards are delivered: the stream could not be described, and may ignore \
                  partition keys (logged once)"
             );
-        });
+        }
         false
     }
 }

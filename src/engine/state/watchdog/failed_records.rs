@@ -418,7 +418,7 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         for (times, is_deferral, expected) in table {
-            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::default());
             let record_id = deliver(&mut tracker, "a");
             for second in times {
                 failed.on_failure((record_id, 1), &AttemptFailure { is_deferral, ..FAILURE }, &tracker, at(*second));
@@ -433,7 +433,7 @@ mod tests {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let after_a_lease = || {
-            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+            let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::default());
             failed.on_failure((deliver(&mut tracker, "a"), 1), &FAILURE, &tracker, at(0));
             failed.end_generation(&tracker, 1, at(1));
             tracker.start_generation();
@@ -462,7 +462,7 @@ mod tests {
     fn the_age_of_a_failing_part_outlasts_its_lease_and_the_success_of_another_part() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::default());
         for (epoch, second, expected) in [(1, 0, None), (2, 20, Some(21))] {
             let record_id = deliver(&mut tracker, "a");
             failed.on_failure((record_id, epoch), &AttemptFailure { part: Some(1), ..FAILURE }, &tracker, at(second));
@@ -484,7 +484,7 @@ mod tests {
     fn a_record_continues_the_timer_of_one_that_was_given_up_but_not_its_reason() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::default());
         let [first, next] = ["a", "b"].map(|number| deliver(&mut tracker, number));
         let reason = NackReason::from_message("no such user");
         for second in [0, 1] {
@@ -501,7 +501,7 @@ mod tests {
     fn the_wait_for_a_dead_letter_outlasts_its_lease() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::new());
+        let (mut failed, mut tracker) = (FailedRecords::default(), Tracker::default());
         for (epoch, second, owed_for) in [(1, 0, None), (2, 20, Some(21)), (3, 30, Some(31))] {
             let record_id = deliver(&mut tracker, "a");
             failed.on_failure((record_id, epoch), &FAILURE, &tracker, at(second));

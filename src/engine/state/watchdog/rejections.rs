@@ -143,7 +143,7 @@ mod tests {
     /// The longest run among 200 records that are given up (`x`), written (`w`), filtered (`f`) or open (`o`) in this
     /// pattern. The others are settled before any is given up.
     fn longest_run(pattern: &str, order: fn(usize) -> usize) -> u64 {
-        let (mut rejections, mut tracker, now) = (RejectionRunDetector::default(), Tracker::new(), Instant::now());
+        let (mut rejections, mut tracker, now) = (RejectionRunDetector::default(), Tracker::default(), Instant::now());
         let fates: Vec<_> = pattern.chars().cycle().take(200).collect();
         let record_ids: Vec<_> =
             fates.iter().map(|_| tracker.deliver(ExtendedSequenceNumber::new("7", 0), None, now)).collect();

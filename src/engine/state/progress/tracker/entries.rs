@@ -40,11 +40,13 @@ impl Deref for Entries {
     }
 }
 
-impl Entries {
-    pub(super) fn new() -> Self {
+impl Default for Entries {
+    fn default() -> Self {
         Self { queue: VecDeque::new(), open_count: 0, nacked_count: 0, settled_count: 0, merge_threshold: MERGE_SLACK }
     }
+}
 
+impl Entries {
     pub(super) fn open_count(&self) -> usize {
         self.open_count
     }

@@ -19,7 +19,7 @@ fn mark(tracker: &Tracker) -> Option<String> {
 // A3
 #[test]
 fn the_watermark_covers_the_longest_settled_run_from_the_front() {
-    let mut tracker = Tracker::new();
+    let mut tracker = Tracker::default();
     let record_ids = delivered(&mut tracker, 5);
     assert!(tracker.settle(record_ids[1]));
     assert!(tracker.settle(record_ids[3]));
@@ -35,7 +35,7 @@ fn the_watermark_covers_the_longest_settled_run_from_the_front() {
 // A3
 #[test]
 fn a_ticket_of_an_earlier_generation_changes_nothing() {
-    let mut tracker = Tracker::new();
+    let mut tracker = Tracker::default();
     let old = delivered(&mut tracker, 3);
     tracker.start_generation();
     let new = delivered(&mut tracker, 1);
@@ -49,7 +49,7 @@ fn a_ticket_of_an_earlier_generation_changes_nothing() {
 // A5, A7
 #[test]
 fn a_returned_record_stays_open_but_is_not_held() {
-    let mut tracker = Tracker::new();
+    let mut tracker = Tracker::default();
     let record_ids = delivered(&mut tracker, 2);
     assert!(tracker.nack(record_ids[0]));
     assert_eq!((tracker.unsettled_count(), tracker.in_flight_count()), (2, 1));
@@ -76,7 +76,7 @@ fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
         ('s', 1, None, Some(3)),
         ('2', 3, None, None),
     ];
-    let mut tracker = Tracker::new();
+    let mut tracker = Tracker::default();
     let record_ids = delivered(&mut tracker, 4);
     for row @ (step, record, of_first, of_second) in table {
         match step {
@@ -92,7 +92,7 @@ fn the_gap_of_a_stage_is_the_first_open_record_that_has_not_reached_it() {
 // A5
 #[test]
 fn one_stuck_record_bounds_the_span_and_costs_a_few_entries() {
-    let mut tracker = Tracker::new();
+    let mut tracker = Tracker::default();
     let stuck = tracker.deliver(number(0), None, Instant::now());
     for n in 1..MAX_SPAN {
         assert!(tracker.has_capacity(10));
@@ -187,7 +187,7 @@ proptest! {
     // A3, A5: never passes an unsettled record, never moves back within a generation, bounds hold
     #[test]
     fn any_order_of_settling_redelivery_and_generations_keeps_the_bounds(steps in steps()) {
-        let mut tracker = Tracker::new();
+        let mut tracker = Tracker::default();
         let mut model = Model::default();
         let mut before = (tracker.generation(), 0);
         for step in &steps {
