@@ -19,9 +19,8 @@ use aws_sdk_kinesis::{
     Client,
     config::{Builder, SharedInterceptor, http::HttpResponse, retry::RetryConfig},
     error::{ProvideErrorMetadata, SdkError},
-    operation::get_shard_iterator::builders::GetShardIteratorFluentBuilder,
     primitives::DateTime,
-    types::{self, EncryptionType, RecordDistributionStrategy, ShardIteratorType},
+    types::{self, EncryptionType, RecordDistributionStrategy, ShardIteratorType, StartingPosition},
 };
 
 use crate::{
@@ -273,8 +272,10 @@ impl Service for SdkService {
             self.wait_for_credentials(Action::GetShardIterator).await?;
             let (time, StreamParams { name, arn }) = (ResponseTime::default(), StreamParams::new(stream));
             let call = self.client.get_shard_iterator().set_stream_name(name).set_stream_arn(arn);
-            let call =
-                with_starting_position(call.shard_id(shard.as_str()), origin).customize().interceptor(time.clone());
+            let StartingPosition { r#type, sequence_number, timestamp, .. } = starting_position(origin);
+            let call = call.shard_id(shard.as_str()).shard_iterator_type(r#type);
+            let call = call.set_starting_sequence_number(sequence_number).set_timestamp(timestamp);
+            let call = call.customize().interceptor(time.clone());
             let output = call.send().await.map_err(|error| self.classify_error(Action::GetShardIterator, error))?;
             let Some(iterator) = output.shard_iterator else {
                 return Err(self.incomplete_response(Action::GetShardIterator, "shard iterator"));
@@ -349,21 +350,23 @@ fn convert_child_shard(shard: types::ChildShard) -> ListedShard {
     ListedShard { id: shard.shard_id.into(), parents, closed: false, hash_keys: hash_range }
 }
 
-fn with_starting_position(call: GetShardIteratorFluentBuilder, origin: &Origin) -> GetShardIteratorFluentBuilder {
-    match origin {
-        Origin::Horizon => call.shard_iterator_type(ShardIteratorType::TrimHorizon),
-        Origin::Latest => call.shard_iterator_type(ShardIteratorType::Latest),
+/// Returns `origin` as SubscribeToShard takes it. GetShardIterator takes the same three values.
+fn starting_position(origin: &Origin) -> StartingPosition {
+    let position = StartingPosition::builder();
+    let position = match origin {
+        Origin::Horizon => position.r#type(ShardIteratorType::TrimHorizon),
+        Origin::Latest => position.r#type(ShardIteratorType::Latest),
         Origin::Timestamp(millis) => {
-            call.shard_iterator_type(ShardIteratorType::AtTimestamp).timestamp(DateTime::from_millis(*millis))
+            position.r#type(ShardIteratorType::AtTimestamp).timestamp(DateTime::from_millis(*millis))
         }
-        Origin::At(from) => {
-            let number = from.sequence_number().as_str();
-            call.shard_iterator_type(ShardIteratorType::AtSequenceNumber).starting_sequence_number(number)
+        Origin::At(number) => {
+            position.r#type(ShardIteratorType::AtSequenceNumber).sequence_number(number.sequence_number().as_str())
         }
         Origin::After(number) => {
-            call.shard_iterator_type(ShardIteratorType::AfterSequenceNumber).starting_sequence_number(number.as_str())
+            position.r#type(ShardIteratorType::AfterSequenceNumber).sequence_number(number.as_str())
         }
-    }
+    };
+    position.build().expect("the type is set")
 }
 
 /// Converts an SDK timestamp to Unix milliseconds, or returns `None` on overflow. Rounds instead of truncating, because

@@ -14,11 +14,11 @@ use std::time::Duration;
 use aws_sdk_kinesis::{
     config::{Builder, timeout::TimeoutConfig},
     error::ProvideErrorMetadata,
-    types::{self, ShardIteratorType, StartingPosition},
+    types,
 };
 use tokio::time::timeout;
 
-use super::{SdkService, events::BodyTaker};
+use super::{SdkService, events::BodyTaker, starting_position};
 use crate::{
     client::{
         aws::{classify::missing_field_failure, http_clients::EVENT_SILENCE_THRESHOLD},
@@ -109,7 +109,7 @@ impl FanOutService for SdkService {
             self.wait_for_credentials(Action::SubscribeToShard).await?;
             let (time, body) = (ResponseTime::default(), BodyTaker::default());
             let call = self.no_retry_client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
-            let call = call.starting_position(starting_position(origin)?).customize().interceptor(time.clone());
+            let call = call.starting_position(starting_position(origin)).customize().interceptor(time.clone());
             let call = call.interceptor(body.clone()).config_override(self.subscription_overrides());
             let events = async {
                 let output = call.send().await.map_err(|error| self.classify_error(Action::SubscribeToShard, error))?;
@@ -128,7 +128,7 @@ impl FanOutService for SdkService {
         Box::pin(async move {
             self.wait_for_credentials(Action::SubscribeToShard).await?;
             let call = self.no_retry_client.subscribe_to_shard().consumer_arn(consumer_arn).shard_id(shard.as_str());
-            let call = call.starting_position(starting_position(&Origin::Latest)?).dry_run(true).customize();
+            let call = call.starting_position(starting_position(&Origin::Latest)).dry_run(true).customize();
             match call.config_override(self.subscription_overrides()).send().await {
                 Ok(_) => Ok(()),
                 // The request would have succeeded, or is blocked only by another subscription.
@@ -148,28 +148,6 @@ fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
         types::ConsumerStatus::Deleting => ConsumerStatus::Deleting,
         _ => ConsumerStatus::Creating,
     }
-}
-
-fn starting_position(origin: &Origin) -> Result<StartingPosition, ServiceFailure> {
-    let position = StartingPosition::builder();
-    let position = match origin {
-        Origin::Horizon => position.r#type(ShardIteratorType::TrimHorizon),
-        Origin::Latest => position.r#type(ShardIteratorType::Latest),
-        Origin::Timestamp(millis) => {
-            let timestamp = aws_sdk_kinesis::primitives::DateTime::from_millis(*millis);
-            position.r#type(ShardIteratorType::AtTimestamp).timestamp(timestamp)
-        }
-        Origin::At(number) => {
-            position.r#type(ShardIteratorType::AtSequenceNumber).sequence_number(number.sequence_number().as_str())
-        }
-        Origin::After(number) => {
-            position.r#type(ShardIteratorType::AfterSequenceNumber).sequence_number(number.as_str())
-        }
-    };
-    let invalid = |error: aws_sdk_kinesis::error::BuildError| {
-        ServiceFailure::new(Action::SubscribeToShard, FailureKind::Rejected, error.to_string())
-    };
-    position.build().map_err(invalid)
 }
 
 #[cfg(test)]
