@@ -139,51 +139,26 @@ impl SqlTable {
     /// Applies `change` (a renewal, a release, a hand-over request or its withdrawal, or a delete) to the lease row, if
     /// the row still has the epoch and counter in `seen`. A refusal contains the current row.
     pub(super) async fn write(&self, key: &LeaseKey, seen: Seen, change: RowChange<'_>) -> Result<Write, StoreError> {
-        let written = match change {
-            RowChange::Renew(owner, renewal) => {
-                let statement = self.update_statement(
+        let (statement, values): (_, &[Parameter<'_>]) = match &change {
+            RowChange::Renew(owner, renewal) => (
+                self.update_statement(
                     "checkpoint = coalesce($6, checkpoint), quiet = coalesce($7, quiet), \
                      weight = coalesce($8, weight), wanted_by = CASE WHEN $9 THEN NULL ELSE wanted_by END",
                     "owner = $10",
-                );
-                let values: [Parameter<'_>; 5] = [
+                ),
+                &[
                     (&renewal.checkpoint.as_ref().map(checkpoint_text).transpose()?, Type::TEXT),
                     (&renewal.quiet.as_ref().map(QuietMark::as_str), Type::TEXT),
                     (&renewal.weight.map(bigint), Type::INT8),
                     (&renewal.ends_shard(), Type::BOOL),
-                    (&owner, Type::TEXT),
-                ];
-                self.write_if_unchanged(&statement, key, seen, &values).await
-            }
-            RowChange::Release(owner) => {
-                self.write_if_unchanged(
-                    &self.update_statement("owner = NULL", "owner = $6"),
-                    key,
-                    seen,
-                    &[(&owner, Type::TEXT)],
-                )
-                .await
-            }
-            RowChange::WantedBy(by) => {
-                self.write_if_unchanged(
-                    &self.update_statement("wanted_by = $6", "true"),
-                    key,
-                    seen,
-                    &[(&by, Type::TEXT)],
-                )
-                .await
-            }
-            RowChange::Delete => {
-                self.write_if_unchanged(
-                    &conditional_statement(&format!("DELETE FROM {}", self.0.name), "true"),
-                    key,
-                    seen,
-                    &[],
-                )
-                .await
-            }
+                    (owner, Type::TEXT),
+                ],
+            ),
+            RowChange::Release(owner) => (self.update_statement("owner = NULL", "owner = $6"), &[(owner, Type::TEXT)]),
+            RowChange::WantedBy(by) => (self.update_statement("wanted_by = $6", "true"), &[(by, Type::TEXT)]),
+            RowChange::Delete => (conditional_statement(&format!("DELETE FROM {}", self.0.name), "true"), &[]),
         };
-        Ok(match written? {
+        Ok(match self.write_if_unchanged(&statement, key, seen, values).await? {
             Write::Applied(_) => Write::Applied(()),
             Write::Refused(row) => Write::Refused(row),
         })
