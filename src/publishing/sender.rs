@@ -21,8 +21,7 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    client::kinesis::{ListedShard, Service, listing_pages::ListingPages},
-    error::service::ServiceFailure,
+    client::kinesis::{Service, listing_pages::list_all_pages},
     publishing::{
         accumulator::{PutRequest, PutResponse},
         meter::PublishMeter,
@@ -146,18 +145,7 @@ async fn fetch_listing(
     // for a slow listing.
     let uses_keys =
         ignores_keys.map(|ignores_keys| if ignores_keys == Some(true) { Err(()) } else { Ok(ignores_keys) });
-    let listed = try_join(list_all_shards(&*service, &shared.stream).map(Ok), uses_keys).await;
+    let listed = try_join(list_all_pages(&*service, &shared.stream, |_, _| ()).map(Ok), uses_keys).await;
     let (shards, ignores_keys) = listed.unwrap_or((Ok(Vec::new()), Some(true)));
-    ListResponse { shards, ignores_keys }
-}
-
-/// Fetches all pages of ListShards for the stream.
-async fn list_all_shards(service: &dyn Service, stream: &str) -> Result<Vec<ListedShard>, ServiceFailure> {
-    let mut pages = ListingPages::default();
-    loop {
-        let page = service.list(pages.next_request(stream)).await?;
-        if pages.add(page, Instant::now())? {
-            return Ok(pages.listed.into_iter().map(|(shard, _)| shard).collect());
-        }
-    }
+    ListResponse { shards: shards.map(|listed| listed.into_iter().map(|(shard, _)| shard).collect()), ignores_keys }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 use crate::{
-    client::kinesis::{ListedPage, ListedShard, ListingCursor},
+    client::kinesis::{ListedPage, ListedShard, ListingCursor, Service},
     error::service::{Action, FailureKind, ServiceFailure},
     types::id::ShardId,
 };
@@ -20,10 +20,28 @@ const MAX_IDLE_PAGES: u32 = 100;
 /// A listed shard, with the time at which its page arrived.
 pub(crate) type ListedAt = (ListedShard, Instant);
 
+/// Fetches every page of the listing of `stream`, and returns all shards. Calls `on_page` as each page arrives.
+pub(crate) async fn list_all_pages(
+    service: &dyn Service,
+    stream: &str,
+    on_page: impl Fn(&ListedPage, Instant) + Send,
+) -> Result<Vec<ListedAt>, ServiceFailure> {
+    let mut pages = ListingPages::default();
+    loop {
+        let cursor = pages.token.as_deref().map_or(ListingCursor::Stream(stream), ListingCursor::Token);
+        let page = service.list(cursor).await?;
+        let now = Instant::now();
+        on_page(&page, now);
+        if pages.add(page, now)? {
+            return Ok(pages.listed);
+        }
+    }
+}
+
 /// The shards and pagination state of a listing in progress.
 #[derive(Debug, Default)]
-pub(crate) struct ListingPages {
-    pub(crate) listed: Vec<ListedAt>,
+struct ListingPages {
+    listed: Vec<ListedAt>,
     seen: BTreeSet<ShardId>,
     token: Option<String>,
     /// The number of consecutive pages without a new shard.
@@ -31,14 +49,9 @@ pub(crate) struct ListingPages {
 }
 
 impl ListingPages {
-    /// Returns the cursor for the next ListShards request.
-    pub(crate) fn next_request<'a>(&'a self, stream: &'a str) -> ListingCursor<'a> {
-        self.token.as_deref().map_or(ListingCursor::Stream(stream), ListingCursor::Token)
-    }
-
     /// Adds a page that arrived at `now`, skipping shards that were already listed. Returns `true` if it is the last
     /// page, and an error if the listing makes no progress.
-    pub(crate) fn add(&mut self, page: ListedPage, now: Instant) -> Result<bool, ServiceFailure> {
+    fn add(&mut self, page: ListedPage, now: Instant) -> Result<bool, ServiceFailure> {
         let before = self.listed.len();
         let new = page.shards.into_iter().filter(|shard| self.seen.insert(shard.id.clone()));
         self.listed.extend(new.map(|shard| (shard, now)));

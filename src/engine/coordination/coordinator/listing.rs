@@ -17,17 +17,15 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::MAX_CONCURRENT_CALLS;
 use crate::{
-    client::kinesis::listing_pages::{ListedAt, ListingPages},
+    client::kinesis::{
+        ListedPage,
+        listing_pages::{ListedAt, list_all_pages},
+    },
     engine::{
         coordination::{planner::ListingResult, shard_list::LookupResult},
         state::context::SubscriptionContext,
     },
-    error::{
-        ErrorClass, KinesisError,
-        chain::ErrorChain,
-        service::{FailureKind, ServiceFailure},
-        work::SubscriptionWork,
-    },
+    error::{ErrorClass, KinesisError, chain::ErrorChain, service::FailureKind, work::SubscriptionWork},
     position::Origin,
     types::id::ShardId,
     util::mutex::lock,
@@ -100,7 +98,12 @@ async fn list_or_detect_deletion(
     context: &SubscriptionContext,
     sightings: &Sightings,
 ) -> Result<Vec<ListedAt>, KinesisError> {
-    let failure = match list_all_pages(context, sightings).await {
+    // The sightings tell the planner that a page's shards still exist before a slow listing is complete.
+    let on_page = |page: &ListedPage, now| {
+        context.service_clock.on_response(page.service_time);
+        lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
+    };
+    let failure = match list_all_pages(&*context.service, &context.stream, on_page).await {
         Ok(listed) => return Ok(listed),
         Err(failure) => failure,
     };
@@ -117,18 +120,3 @@ async fn list_or_detect_deletion(
 
 /// The shards seen so far by the listing in flight, each with the time when its page arrived.
 pub(super) type Sightings = Arc<Mutex<Vec<(ShardId, Instant)>>>;
-
-/// Fetches every page of the listing, and returns all shards. Also adds each page's shards to `sightings` as the page
-/// arrives, so that the planner knows that they still exist before a slow listing is complete.
-async fn list_all_pages(context: &SubscriptionContext, sightings: &Sightings) -> Result<Vec<ListedAt>, ServiceFailure> {
-    let mut pages = ListingPages::default();
-    loop {
-        let page = context.service.list(pages.next_request(&context.stream)).await?;
-        let now = Instant::now();
-        context.service_clock.on_response(page.service_time);
-        lock(sightings).extend(page.shards.iter().map(|shard| (shard.id.clone(), now)));
-        if pages.add(page, now)? {
-            return Ok(pages.listed);
-        }
-    }
-}
