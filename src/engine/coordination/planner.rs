@@ -191,7 +191,7 @@ impl Planner {
         self.has_new_shards |= !local.unfinished_in_sink.is_empty();
         // Start the eager period here too, because a pass in progress may see that a shard has ended before the request
         // for a listing arrives.
-        let ended_here = local.count(ShardView::ended_here);
+        let ended_here = local.count(|view| view.ended_here);
         if ended_here > mem::replace(&mut self.locally_ended_count, ended_here) {
             self.listings.extend_eager_period(now);
         }
@@ -281,7 +281,7 @@ impl Planner {
         let is_awaited = self.listings.is_awaited(now)
             || !self.state.stream.is_initialized()
             || self.state.settings.stop_at.is_some();
-        let has_given_up = local.count(|view| view.reader_gave_up() && !view.is_held()) > 0;
+        let has_given_up = local.count(|view| view.reader_gave_up && !view.is_held()) > 0;
         is_awaited || self.has_new_shards || has_given_up || !self.shards_to_look_up(local).is_empty()
     }
 

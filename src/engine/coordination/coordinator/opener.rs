@@ -257,7 +257,7 @@ impl ShardOpener {
             service_time.map_or_else(|| position.checkpoint.origin(), |now| Origin::Timestamp(tip_timestamp(now.0)));
         let is_late = position.origin == Origin::Latest && startup_deadline.is_none();
         let origin = if is_late { tip.clone() } else { position.origin.clone() };
-        let must_claim_sink = self.context.settings.resumes_from_sink() && shard.view().sink_epoch() < opening.epoch;
+        let must_claim_sink = self.context.settings.resumes_from_sink() && shard.view().sink_epoch < opening.epoch;
         let mut reader = ShardReader::new(Arc::clone(shard), opening, origin);
         reader.set_quiet_until(plan.quiet_until);
         reader.set_previous_stop(plan.stopped_at);

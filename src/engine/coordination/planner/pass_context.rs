@@ -48,7 +48,7 @@ impl PassContext<'_> {
     /// Returns whether another instance has held `shard` since this subscription started, so that it was never opened.
     pub(super) fn is_awaited(&self, shard: &ShardId) -> bool {
         let is_held = self.table.row(shard).is_some_and(|row| row.owner.is_some());
-        is_held && self.stream.held_by_others.contains(shard) && !self.local.view(shard).was_opened()
+        is_held && self.stream.held_by_others.contains(shard) && !self.local.view(shard).was_opened
     }
 
     /// Builds the conditional write that takes the lease of `shard`, provided that its row is still as last seen. If
@@ -68,7 +68,7 @@ impl PassContext<'_> {
             .with_forget_checkpoint(row.is_some() && forgets_checkpoint)
             .with_since(since)
             .with_weight(self.settings.balance_by_throughput.then(|| row.and_then(|row| row.weight).unwrap_or(0)))
-            .with_epoch_above(self.local.view(&shard.id).sink_epoch())
+            .with_epoch_above(self.local.view(&shard.id).sink_epoch)
     }
 
     /// Builds a snapshot of all shards and their rows. Readers compare it with the sink's positions to decide where to
@@ -79,7 +79,7 @@ impl PassContext<'_> {
             let (lease, row) = (table.row(shard), stream.checkpoint(table, shard));
             let mut marks = row.and(lease).map(marks).unwrap_or_default();
             marks.settled_stamp =
-                marks.settled_stamp.or(local.view(shard).end_stamp().filter(|_| row.is_some_and(Checkpoint::is_end)));
+                marks.settled_stamp.or(local.view(shard).end_stamp.filter(|_| row.is_some_and(Checkpoint::is_end)));
             ShardSnapshot {
                 is_listed: stream.shards.is_takeable(shard),
                 parents: stream.shards.get(shard).map(|listed| listed.parents.clone()).unwrap_or_default(),

@@ -80,7 +80,7 @@ impl PeerWait {
                     let shard = &row.key.shard;
                     row.is_ended()
                         && before.get(shard).is_none_or(|(checkpoint, _)| *checkpoint != row.checkpoint)
-                        && !local.view(shard).ended_here()
+                        && !local.view(shard).ended_here
                         && stream.shards.get(shard).is_some_and(|listed| !listed.closed)
                 };
                 if table.rows().any(is_unlisted_end) {

@@ -54,7 +54,7 @@ pub(super) fn removal_actions(ctx: PassContext<'_>, removed: &RemovedShard) -> O
     if view.is_at_end() {
         return Some(Vec::new());
     }
-    let was_opened = removed.was_inferred || has_other_owner || view.was_opened();
+    let was_opened = removed.was_inferred || has_other_owner || view.was_opened;
     let is_unread = row.is_some_and(|row| row.is_of_stream(stream.created) && !row.is_ended());
     // A live owner reports the loss itself.
     let loss = (was_opened && is_unread && !table.is_held_by_live_peer(shard)).then(|| {

@@ -234,7 +234,7 @@ impl StreamState {
     /// children appear in listings slightly later.
     pub(super) fn lacks_child_shards(&self, local: &LocalState) -> bool {
         let parents: BTreeSet<&ShardId> = self.shards.shards().flat_map(|shard| &shard.parents).collect();
-        self.shards.shards().any(|shard| !parents.contains(&shard.id) && local.view(&shard.id).ended_here())
+        self.shards.shards().any(|shard| !parents.contains(&shard.id) && local.view(&shard.id).ended_here)
     }
 
     /// Returns whether each shard that this instance read to its end has two known children, as after a split, or one
@@ -246,7 +246,7 @@ impl StreamState {
                 *links.entry(parent).or_default() += child.parents.len();
             }
         }
-        let mut ended = local.shards.iter().filter(|(_, view)| view.ended_here());
+        let mut ended = local.shards.iter().filter(|(_, view)| view.ended_here);
         ended.all(|(shard, _)| links.get(shard).is_some_and(|links| *links >= 2))
     }
 }

@@ -70,7 +70,7 @@ impl TakePlan {
         let lineage = LazyCell::new(|| Arc::new(ctx.lineage_snapshot()));
         for shard in stream.shards.takeable().filter(|shard| !local.view(&shard.id).is_held()) {
             let Some(ShardReadiness::Ready(ancestry)) = readiness.get(&shard.id) else { continue };
-            if local.view(&shard.id).reader_gave_up() {
+            if local.view(&shard.id).reader_gave_up {
                 self.has_given_up = true;
             } else if !table.holder(&shard.id).is_takeable() {
                 self.requestable.insert(shard.id.clone());
@@ -102,7 +102,7 @@ impl TakePlan {
             let may_read = if view.is_held() {
                 view.can_reposition()
             } else {
-                !view.reader_gave_up() && !defers_to_peers(ctx, &id, take_delay)
+                !view.reader_gave_up && !defers_to_peers(ctx, &id, take_delay)
             };
             let is_ready =
                 matches!(readiness.get(&id), Some(ShardReadiness::Ready(_))) && !position.checkpoint.is_end();

@@ -17,11 +17,16 @@ use crate::{
 pub(crate) struct ShardView {
     term: Option<LeaseTermView>,
     service: ServiceStatus,
-    was_opened: bool,
-    reader_gave_up: bool,
-    ended_here: bool,
-    sink_epoch: u64,
-    end_stamp: Option<PositionOrder>,
+    /// Whether this subscription has opened the shard before.
+    pub(crate) was_opened: bool,
+    /// Whether the last reader gave up.
+    pub(crate) reader_gave_up: bool,
+    /// Whether this subscription has read the shard to its end, and has stored the end.
+    pub(crate) ended_here: bool,
+    /// The highest epoch that the `resume_from` sink is known to hold.
+    pub(crate) sink_epoch: u64,
+    /// The stamp of the position that the sink had when this subscription finished the shard.
+    pub(crate) end_stamp: Option<PositionOrder>,
 }
 
 impl Shard {
@@ -85,31 +90,6 @@ impl ShardView {
     /// instance is keeping the lease.
     pub(crate) fn can_reposition(&self) -> bool {
         self.term.is_some_and(|term| term.can_reposition())
-    }
-
-    /// Returns the highest epoch that the `resume_from` sink is known to hold.
-    pub(crate) fn sink_epoch(&self) -> u64 {
-        self.sink_epoch
-    }
-
-    /// Returns the stamp of the position that the sink had when this subscription finished the shard.
-    pub(crate) fn end_stamp(&self) -> Option<PositionOrder> {
-        self.end_stamp
-    }
-
-    /// Returns whether the last reader gave up.
-    pub(crate) fn reader_gave_up(&self) -> bool {
-        self.reader_gave_up
-    }
-
-    /// Returns whether this subscription has read the shard to its end, and has stored the end.
-    pub(crate) fn ended_here(&self) -> bool {
-        self.ended_here
-    }
-
-    /// Returns whether this subscription has opened the shard before.
-    pub(crate) fn was_opened(&self) -> bool {
-        self.was_opened
     }
 
     /// Returns whether the last listing shows that the shard accepts no more records, and therefore has an end.
