@@ -26,8 +26,9 @@ pub(crate) fn to_unix_millis(time: SystemTime) -> i64 {
     }
 }
 
+/// Returns `duration` in whole milliseconds, saturating at `i64::MAX`.
 #[inline]
-fn to_millis(duration: Duration) -> i64 {
+pub(crate) fn to_millis(duration: Duration) -> i64 {
     // Avoid the 128-bit division in `as_millis`, because this runs once per delivery.
     let seconds = i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
     seconds.saturating_mul(1_000).saturating_add(i64::from(duration.subsec_millis()))

@@ -33,7 +33,7 @@ use tokio::{
 use crate::{
     error::chain::root_cause,
     monitoring::status::warnings::{WarningCause, WarningLimiter, log_failure},
-    util::{clock, mutex::lock},
+    util::{backoff::exponential_backoff, clock, mutex::lock},
 };
 
 /// The timeout for one load. It is long because a credential process may prompt a person for input.
@@ -102,7 +102,7 @@ impl LoadState {
     /// if they are still usable, and the error otherwise.
     fn on_load_finished(&mut self, result: CredentialsResult, now: Instant, unix_now: i64) -> CredentialsResult {
         let backoff =
-            MIN_REFRESH_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failed_loads)).min(MAX_REFRESH_BACKOFF);
+            exponential_backoff(MIN_REFRESH_BACKOFF, MAX_REFRESH_BACKOFF, self.failed_loads.saturating_add(1));
         (self.in_flight, self.last_failure, self.failed_loads) = (None, None, self.failed_loads.saturating_add(1));
         let error = match result {
             Ok(credentials) => {

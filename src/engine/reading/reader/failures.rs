@@ -26,7 +26,7 @@ use crate::{
     monitoring::status::warnings::{WarningCause, log_failure},
     position::{Origin, Position, RequestedPosition},
     types::{extended_sequence_number::ExtendedSequenceNumber, id::SequenceNumber},
-    util::backoff::exponential_backoff,
+    util::{backoff::exponential_backoff, clock::to_millis},
 };
 
 /// The number of consecutive iterators that may expire before an error is reported (R8).
@@ -36,10 +36,6 @@ const EXPIRY_BACKOFF_RANGE: [Duration; 2] = [Duration::from_secs(1), Duration::f
 
 /// Kinesis retains records for at least a day.
 const MIN_RETENTION: Duration = Duration::from_hours(24);
-
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
-}
 
 impl ShardReader {
     /// The pacer enforces the backoff before the next call.
@@ -173,7 +169,7 @@ impl ShardReader {
         let now = self.context.service_clock.lower_bound(Instant::now());
         let retention = self.context.retention.at_start.get().copied().flatten().unwrap_or(MIN_RETENTION);
         let is_job = self.context.settings.stop_at.is_some();
-        let has_missed_nothing = |now| self.expired_position.has_missed_nothing(now, millis(retention), is_job);
+        let has_missed_nothing = |now| self.expired_position.has_missed_nothing(now, to_millis(retention), is_job);
         if self.has_read || !now.is_some_and(has_missed_nothing) {
             return self.on_checkpoint_lost(source);
         }
@@ -266,7 +262,7 @@ impl ShardReader {
         let page =
             PageTimes { records: &response.records, is_at_tip: response.response_lag == Some(Duration::ZERO), now };
         let classify = |retention| {
-            let (retention, position) = (millis(retention), &self.expired_position);
+            let (retention, position) = (to_millis(retention), &self.expired_position);
             match context.stop_point.get().zip(context.job.start.get()) {
                 // Nothing has expired in a stream that is younger than its retention.
                 Some((stop, job)) if job.stream_created < now.saturating_sub(retention) => {

@@ -234,8 +234,7 @@ impl ShardReader {
             return self.handle_failure(failure, sent_at);
         }
         tracing::debug!(error = %failure, "the subscription to the shard ended");
-        self.pacer.on_read_done(Instant::now(), ReadOutcome::Failed(RESUBSCRIBE_DELAY));
-        ReadStep::Retry
+        self.schedule_resubscribe()
     }
 
     /// Handles a failure to get an iterator or to subscribe.
