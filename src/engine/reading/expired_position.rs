@@ -161,17 +161,11 @@ impl ExpiredPositionDetector {
         let was_record_due = missed >= mean_gap(page, horizon) && from_horizon <= RETENTION_EDGE_MILLIS;
         // A reader that starts at the oldest record needs a moment to get ahead of the expiry.
         let is_tolerated = !was_record_due || self.read_until > self.required_from;
-        match (resume.record(), resume) {
+        match resume.record() {
             _ if missed <= 0 || missed <= TOLERANCE_MILLIS && is_tolerated => Continuity::NoSignOfLoss,
-            (Some(record), _) if first.is_some_and(|(first, _)| first == record.as_str()) => Continuity::NoSignOfLoss,
+            Some(record) if first.is_some_and(|(first, _)| first == record.as_str()) => Continuity::NoSignOfLoss,
             _ if missed <= GRACE_MILLIS && !was_record_due && from_horizon >= 0 => Continuity::PossibleLoss,
-            (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
-                Continuity::NeedsRecheck(record.clone())
-            }
-            // The recheck found the record, alone on its page, and the reader has continued after it.
-            (_, Origin::After(_)) => Continuity::NoSignOfLoss,
-            (None, _) if from_horizon < -GRACE_MILLIS => Continuity::NoSignOfLoss,
-            _ => Continuity::Lost,
+            _ => self.classify_suspected_loss(resume, from_horizon, GRACE_MILLIS),
         }
     }
 
@@ -220,6 +214,11 @@ impl ExpiredPositionDetector {
             let is_expired = self.read_until.is_some() || matches!(resume, Origin::At(_));
             return if is_expired { Continuity::PossibleLoss } else { Continuity::NoSignOfLoss };
         }
+        self.classify_suspected_loss(resume, from_horizon, margin)
+    }
+
+    /// Decides about a page whose times point to a loss. Its first record arrived `from_horizon` after the horizon.
+    fn classify_suspected_loss(&self, resume: &Origin, from_horizon: i64, margin: i64) -> Continuity {
         match (resume.record(), resume) {
             (Some(record), _) if self.rechecked_record.as_ref() != Some(record) => {
                 Continuity::NeedsRecheck(record.clone())
