@@ -2,7 +2,13 @@
 
 mod table;
 
-use std::{cell::Cell, convert::Infallible, error::Error, future::pending, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    error::Error,
+    future::{pending, ready},
+    sync::Arc,
+};
 
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::time::{sleep, timeout};
@@ -68,6 +74,25 @@ async fn a_database_sink_waits_for_as_long_as_its_timeout_after_take_until() {
     });
     to_end(written).await.unwrap();
     assert_eq!(table.rows().len(), 400);
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_program_can_still_commit_what_it_has_kept_from_the_chunks_before_a_close() {
+    let (harness, kept) = (Harness::new(&["a"]), RefCell::new(Vec::new()));
+    harness.kinesis.put("a", 5);
+    let subscription = harness.instance("me").subscribe(horizon()).await;
+    let closer = subscription.closer();
+    let keep = |chunk: Vec<Item>| {
+        kept.borrow_mut().extend(chunk);
+        ready(Ok(()))
+    };
+    let work = async {
+        items(subscription).try_chunks_timeout(2, millis(50)).try_for_each_chunk(keep).await.unwrap();
+        kept.take().into_iter().for_each(Item::ack);
+    };
+    futures::join!(work, sleep(seconds(1)).then(|()| closer.close()));
+    assert_eq!((harness.millis() / 1_000, &*harness.checkpoint("a").await), (1, "after a4"));
 }
 
 // B9

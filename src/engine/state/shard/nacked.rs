@@ -28,7 +28,7 @@ pub(crate) enum Recipient {
     User,
     /// The stream, which gives the record up because it is too old or has no attempts left.
     StreamToGiveUp,
-    /// The task that writes dead letters. With `resume_from`, `handle` or `process_chunks`, it also writes while the
+    /// The task that writes dead letters. With `resume_from` or an ending of the library, it also writes while the
     /// shard drains.
     DeadLetterWriter,
 }

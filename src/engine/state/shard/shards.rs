@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     engine::state::{
-        context::{SubscriptionContext, pipeline_state::InFlight},
+        context::{SubscriptionContext, pipeline_state::HeldDeliveries},
         shard::inner::Shard,
     },
     types::id::ShardId,
@@ -41,9 +41,9 @@ impl RecordTotals {
     }
 }
 
-impl InFlight for Shards {
-    fn in_flight_count(&self) -> usize {
-        self.all().iter().map(|shard| shard.in_flight_count()).sum()
+impl HeldDeliveries for Shards {
+    fn held_count(&self) -> usize {
+        self.all().iter().map(|shard| shard.with_lock(|inner| inner.tracker.held_count())).sum()
     }
 }
 

@@ -207,7 +207,7 @@ async fn closing_while_the_lease_is_in_doubt_gives_a_failed_record_back() {
         closer.close().await
     };
     let (worked, report) = futures::join!(work.in_order(), close);
-    worked.unwrap();
+    assert!(matches!(worked, Err(crate::KinesisError::Store { action: "closing", .. })), "{worked:?}");
     let nacked: Vec<_> = report.given_back.iter().map(|shard| (shard.oldest.as_str(), shard.deliveries)).collect();
     assert_eq!((nacked, report.open), (vec![("a0", 1)], Vec::new()));
 }
