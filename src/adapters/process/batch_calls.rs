@@ -9,11 +9,13 @@ use super::{
     batch_overload::SinkCapacity,
     halving::HalvingThrottle,
     handler_call::{FinishedCall, Handler},
-    part_retries::PartRetries,
     search::SearchHistory,
     sub_batches::{SubBatchStep, SubBatches},
 };
-use crate::delivery::step::{OverloadDelay, SinkId, StepId};
+use crate::{
+    adapters::retries::Retries,
+    delivery::step::{OverloadDelay, SinkId, StepId},
+};
 
 /// The handler of one step, and the state that all its batches share.
 pub(super) struct BatchCalls<T, F, Fut: Future> {
@@ -24,7 +26,7 @@ pub(super) struct BatchCalls<T, F, Fut: Future> {
     pub(super) halving: HalvingThrottle,
     /// The parts that have failed in a batch that keeps no order. Nacking a part would repeat its whole record, and a
     /// record with many parts might then never succeed.
-    pub(super) retries: PartRetries<T>,
+    pub(super) retries: Retries<T, ()>,
 }
 
 /// The state of a batch after its last call.
@@ -40,19 +42,12 @@ pub(super) enum AfterCall {
 impl<T, F, Fut: Future> BatchCalls<T, F, Fut> {
     pub(super) fn new(handler: Handler<F, Fut>) -> Self {
         let (capacity, halving) = Default::default();
-        Self {
-            handler,
-            id: StepId::unique(),
-            sink_id: SinkId::unique(),
-            capacity,
-            halving,
-            retries: PartRetries::new(),
-        }
+        Self { handler, id: StepId::unique(), sink_id: SinkId::unique(), capacity, halving, retries: Retries::new() }
     }
 
     /// Records what a call has shown about the sink.
-    pub(super) fn on_call_ended(&mut self, call: &FinishedCall<T>, now: Instant) {
-        self.retries.on_call_result(call.has_succeeded, now);
+    pub(super) fn on_call_ended(&mut self, call: &FinishedCall<T>) {
+        self.retries.on_call_result(call.has_succeeded);
         // A sink that rejects a row is not down. Otherwise a run of rejected rows would take ten times as long.
         if call.has_succeeded || call.sub_batches.has_rejected() {
             self.halving = HalvingThrottle::default();
@@ -65,7 +60,7 @@ impl<T, F, Fut: Future> BatchCalls<T, F, Fut> {
             return AfterCall::Held(now + delay);
         }
         if let Some((failed, delay)) = batch.take_failed() {
-            self.retries.add(failed, delay);
+            failed.into_iter().for_each(|part| self.retries.add(part, (), delay));
         }
         let has_called = batch.has_result();
         batch

@@ -116,7 +116,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     }
 
     pub(super) fn has_retries(&self) -> bool {
-        self.calls.retries.due_at().is_some()
+        self.calls.retries.len() > 0
     }
 
     fn active_chunks(&self) -> impl Iterator<Item = &Chunk<T>> {
@@ -150,7 +150,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             WriterState::Calling { .. } => None,
             WriterState::Delayed(delayed) => Some(delayed.until),
         };
-        state_due_at.into_iter().chain(self.calls.retries.due_at()).min()
+        state_due_at.into_iter().chain(self.calls.retries.next_wake(true)).min()
     }
 
     /// Returns when a parked chunk or the lone rows may next have a turn.
@@ -180,10 +180,11 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// Moves the failed parts whose backoff has elapsed back into the buffer.
     pub(super) fn requeue_due_parts<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, now: Instant) {
         let mut has_bounded_read = false;
-        self.calls.retries.take_due(now, |part| {
+        while let Some((due, ())) = self.calls.retries.pop(true, now) {
+            let Some(part) = due else { continue };
             has_bounded_read |= part.handle().settings().stop_at.is_some();
             buffer.push(part);
-        });
+        }
         // This retry bypasses the subscription. A bounded read would therefore consider the part abandoned and end
         // immediately (B6), so flush the chunk.
         if has_bounded_read {
@@ -195,7 +196,8 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// a close or a hand-over. `is_draining` is false if only the end of the input suggests a close.
     pub(super) fn skip_waits<E>(&mut self, buffer: &mut ChunkBuffer<Delivery<T>, E>, is_draining: bool, now: Instant) {
         self.turns.end_rest();
-        self.calls.retries.nack_leaving();
+        self.calls.retries.recheck_now(now);
+        self.requeue_due_parts(buffer, now);
         let is_throttled = self.calls.halving.next_at().is_some_and(|at| at > now);
         for parked in self.parked.iter_mut().filter(|parked| is_throttled || parked.until > now) {
             parked.chunk.nack_leaving(&mut self.gate);
@@ -334,7 +336,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         let now = Instant::now();
         Poll::Ready(match (mem::replace(&mut self.state, WriterState::Idle), finished) {
             (WriterState::Calling { progress, started_at, .. }, Some(call)) => {
-                self.calls.on_call_ended(&call, now);
+                self.calls.on_call_ended(&call);
                 let FinishedCall { sub_batches, has_succeeded } = call;
                 self.last_failure = (!has_succeeded).then(|| now - started_at);
                 if has_succeeded {

@@ -202,7 +202,7 @@ where
     /// Records the result of a finished call, and advances its batch. After a success, a batch that the sink has been
     /// refusing for a long time may be retried first, so that new batches cannot starve it.
     pub(super) fn finish_call(&mut self, call: FinishedCall<T>, now: Instant) {
-        self.calls.on_call_ended(&call, now);
+        self.calls.on_call_ended(&call);
         // Paced batches already take turns, and an early retry would cost a batch its place.
         if call.has_succeeded
             && self.calls.capacity.pacer.items_per_turn().is_none()
@@ -228,7 +228,6 @@ where
     {
         if self.recheck_at.take_if(|at| *at <= now).is_some() {
             batches.as_mut().nack_leaving();
-            self.calls.retries.nack_leaving();
             self.resume_delayed(|_, batch| batch.sub_batches.is_leaving());
         }
         let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
@@ -237,7 +236,11 @@ where
         {
             self.retry_refused(shard, sub_batches, now);
         }
-        self.calls.retries.take_due(now, |part| batches.as_mut().retry(part));
+        while let Some((due, ())) = self.calls.retries.pop(true, now) {
+            if let Some(part) = due {
+                batches.as_mut().retry(part);
+            }
+        }
         self.resume_delayed(|this, batch| batch.until <= now && this.has_free_slot());
         self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
     }
@@ -259,7 +262,7 @@ where
     /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
     pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
         let backoff_end = self.refused.next_wake(|end| Some(self.calls.capacity.pacer.retry_time(end)));
-        let due = [self.calls.retries.due_at(), backoff_end].into_iter().flatten().min();
+        let due = [self.calls.retries.next_wake(true), backoff_end].into_iter().flatten().min();
         if !has_waiting && self.delayed.is_empty() && due.is_none() {
             return Poll::Pending;
         }

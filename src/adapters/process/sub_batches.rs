@@ -265,9 +265,14 @@ impl<T> SubBatches<T> {
             (self.retry, self.retry_at) = (Some((failed, None)), Some(Instant::now() + delay));
             return Some(delay);
         }
-        let failed: Batch<T> = failed.into_iter().filter_map(Delivery::give_up_if_exhausted).collect();
-        let needs_whole_records = sink_stores_position(&failed);
-        let retried = prepare_retry(failed, needs_whole_records).deliveries;
+        let mut failed: Batch<T> = failed.into_iter().filter_map(Delivery::give_up_if_exhausted).collect();
+        // Such a sink takes only whole records, and one with a nacked part is redelivered or set aside anyway.
+        if sink_stores_position(&failed) {
+            let discarded: Vec<_> = failed.deliveries.extract_if(.., |part| part.has_failed_sibling()).collect();
+            drop(Buffered::new(discarded));
+        }
+        let now = Instant::now();
+        let retried: Vec<_> = failed.into_iter().filter_map(|delivery| delivery.redeliver_in_place(now)).collect();
         self.retried_items = Some(retried.len()).filter(|len| *len > 0);
         self.queued.push_front(retried);
         None
@@ -633,17 +638,4 @@ impl<T> Drop for SubBatches<T> {
 
 fn is_left_to_trials<T>(failed: &Delivery<T>) -> bool {
     failed.is_undecided() && failed.handle().settings().retries.sink_check.is_none()
-}
-
-/// Starts the next attempt of each failed record, and returns the records to retry.
-///
-/// Records that exceed `max_age` go back to the subscription instead, which sets them aside. If `drops_failed` is true,
-/// a part is also nacked if another part of its record was nacked, because that record is redelivered or set aside
-/// anyway.
-pub(super) fn prepare_retry<T>(failed: Batch<T>, drops_failed: bool) -> Batch<T> {
-    let now = Instant::now();
-    let (discarded, failed): (Batch<T>, Batch<T>) =
-        failed.into_iter().partition(|part| drops_failed && part.has_failed_sibling());
-    drop(Buffered::new(discarded));
-    failed.into_iter().filter_map(|delivery| delivery.redeliver_in_place(now)).collect()
 }
