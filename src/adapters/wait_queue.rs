@@ -47,6 +47,12 @@ impl<W> WaitQueue<W> {
         Some(waiter)
     }
 
+    /// Removes the first waiter that `is_wanted`, whether it is due or not.
+    pub(super) fn take_if(&mut self, is_wanted: impl Fn(&W) -> bool) -> Option<W> {
+        let (key, _) = self.by_due.iter().find(|(_, (waiter, _))| is_wanted(waiter))?;
+        self.remove(*key)
+    }
+
     /// Removes the waiter that has been eligible for an early end the longest. Call this after a successful call.
     pub(super) fn pop_early(&mut self, now: Instant) -> Option<W> {
         let (_, key) = *self.by_early.first().filter(|(early_at, _)| *early_at <= now)?;

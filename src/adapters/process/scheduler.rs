@@ -1,7 +1,7 @@
 //! Decides which batches of `process` have a call running, and when the others get their next call.
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, HashSet},
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll},
@@ -41,7 +41,8 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     /// shard's next batch for a trial.
     busy_shards: HashSet<usize>,
     pub(super) running: FuturesUnordered<HandlerCall<T, Fut>>,
-    delayed: VecDeque<DelayedBatch<T>>,
+    /// The batches that wait for their next call without a slot, each with its shard's serial number.
+    delayed: WaitQueue<(usize, SubBatches<T>)>,
     /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
     /// during the backoff.
     refused: WaitQueue<(usize, SubBatches<T>)>,
@@ -56,16 +57,9 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     pub(super) is_in_order: bool,
     /// Warns if records arrive out of order. Set by `in_order`, unless `group_by` reorders the records on purpose.
     pub(super) reorder_detector: Option<ReorderDetector>,
-    /// When to check for shards that are leaving.
+    /// When to check the batching stream for records of shards that are leaving.
     recheck_at: Option<Instant>,
     timer: Timer,
-}
-
-/// A batch that waits, without holding a slot, for its next call.
-struct DelayedBatch<T> {
-    shard: usize,
-    sub_batches: SubBatches<T>,
-    until: Instant,
 }
 
 impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
@@ -75,7 +69,7 @@ impl<T, F, Fut: Future> BatchScheduler<T, F, Fut> {
             n: n.max(1),
             busy_shards: HashSet::new(),
             running: FuturesUnordered::new(),
-            delayed: VecDeque::new(),
+            delayed: WaitQueue::new(ASSIGNMENT_RECHECK_INTERVAL),
             refused: WaitQueue::new(MAX_RECHECK_INTERVAL),
             blocked_shards: HashMap::new(),
             shards_awaiting_earlier: Vec::new(),
@@ -109,7 +103,7 @@ where
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.taken_slots() == 0 && self.delayed.is_empty()
+        self.taken_slots() + self.delayed.len() == 0
     }
 
     /// Starts processing a new batch. If a delayed batch of the same shard needs records for a trial, the new batch is
@@ -133,9 +127,8 @@ where
         }
         self.blocked_shards.remove(&key.shard);
         self.busy_shards.insert(key.shard);
-        let delayed = self.delayed.iter().position(|delayed| delayed.shard == key.shard);
-        let batch = match delayed.and_then(|index| self.delayed.remove(index)) {
-            Some(DelayedBatch { mut sub_batches, .. }) => match sub_batches.append(batch) {
+        let batch = match self.delayed.take_if(|(shard, _)| *shard == key.shard) {
+            Some((_, mut sub_batches)) => match sub_batches.append(batch) {
                 Ok(()) => return self.advance(key.shard, sub_batches),
                 Err(batch) => batch,
             },
@@ -170,7 +163,7 @@ where
             AfterCall::Ready { .. } => self.calls.next_step(&mut sub_batches, max_items, &history, now),
         };
         match step {
-            Err(until) => self.delayed.push_back(DelayedBatch { shard, sub_batches, until }),
+            Err(until) => self.delayed.push((shard, sub_batches), until, None, now),
             Ok(SubBatchStep::Call(sub_batch)) => {
                 let first = sub_batch.deliveries.first().filter(|_| self.calls.handler.timeout.is_none());
                 let watch = first.map(|first| WatchedCalls::new(first.handle(), false));
@@ -180,10 +173,10 @@ where
                 if sub_batches.wants_later_records(max_items) {
                     self.busy_shards.remove(&shard);
                 }
-                self.delayed.push_back(DelayedBatch { shard, sub_batches, until: now + delay });
+                self.delayed.push((shard, sub_batches), now + delay, None, now);
             }
             Ok(SubBatchStep::AwaitEarlier(until)) => {
-                self.delayed.push_back(DelayedBatch { shard, sub_batches, until });
+                self.delayed.push((shard, sub_batches), until, None, now);
                 self.shards_awaiting_earlier.push(shard);
             }
             Ok(SubBatchStep::Done) => {
@@ -228,7 +221,6 @@ where
     {
         if self.recheck_at.take_if(|at| *at <= now).is_some() {
             batches.as_mut().nack_leaving();
-            self.resume_delayed(|_, batch| batch.sub_batches.is_leaving());
         }
         let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
         while let Some((shard, sub_batches)) =
@@ -241,34 +233,23 @@ where
                 batches.as_mut().retry(part);
             }
         }
-        self.resume_delayed(|this, batch| batch.until <= now && this.has_free_slot());
-        self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
-    }
-
-    /// Advances the delayed batches that satisfy `predicate`. The other delayed batches keep their order.
-    fn resume_delayed(&mut self, predicate: impl Fn(&Self, &DelayedBatch<T>) -> bool) {
-        for _ in 0..self.delayed.len() {
-            match self.delayed.pop_front() {
-                Some(batch) if predicate(self, &batch) => {
-                    self.busy_shards.insert(batch.shard);
-                    self.advance(batch.shard, batch.sub_batches);
-                }
-                other => self.delayed.extend(other),
-            }
+        loop {
+            let has_slot = self.has_free_slot();
+            let due = self.delayed.pop(now, |until| has_slot.then_some(until), |(_, batch)| batch.is_leaving());
+            let Some((shard, sub_batches)) = due else { break };
+            self.busy_shards.insert(shard);
+            self.advance(shard, sub_batches);
         }
+        self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
     }
 
     /// Waits until a delay or backoff has elapsed, or until it is time to check for leaving shards.
     /// `has_waiting` is true if records are waiting in the batching stream, so that the check is needed for them too.
     pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, has_waiting: bool, now: Instant) -> Poll<()> {
         let backoff_end = self.refused.next_wake(|end| Some(self.calls.capacity.pacer.retry_time(end)));
-        let due = [self.calls.retries.next_wake(true), backoff_end].into_iter().flatten().min();
-        if !has_waiting && self.delayed.is_empty() && due.is_none() {
-            return Poll::Pending;
-        }
-        let recheck_at = *self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK_INTERVAL);
-        let delay_ends = self.delayed.iter().filter(|_| self.has_free_slot()).map(|batch| batch.until);
-        let at = delay_ends.chain(due).fold(recheck_at, Instant::min);
-        self.timer.poll(at, cx)
+        let delay_end = self.delayed.next_wake(|until| self.has_free_slot().then_some(until));
+        let recheck_at = has_waiting.then(|| *self.recheck_at.get_or_insert(now + ASSIGNMENT_RECHECK_INTERVAL));
+        let due = [self.calls.retries.next_wake(true), backoff_end, delay_end, recheck_at].into_iter().flatten().min();
+        due.map_or(Poll::Pending, |at| self.timer.poll(at, cx))
     }
 }
