@@ -29,6 +29,7 @@ use super::hold_back::{HoldBack, StoppedShards};
 use crate::{
     delivery::shard_handle::ShardHandle,
     engine::state::{context::SubscriptionContext, progress::stage::StepId},
+    util::on_drop::OnDrop,
 };
 
 /// The number of flush requests made in this process, which gives each request a unique, increasing number.
@@ -91,16 +92,6 @@ struct PollingStep {
     last_role: StepRole,
 }
 
-/// A guard that undoes a change to the scope when it is dropped, including during a panic.
-struct RestoreOnDrop<F: FnMut()>(F);
-
-impl<F: FnMut()> Drop for RestoreOnDrop<F> {
-    #[inline]
-    fn drop(&mut self) {
-        self.0();
-    }
-}
-
 /// Makes `step` the polling step of this thread until the returned guard is dropped. Subscriptions that are polled
 /// meanwhile register with this step, which is how a step discovers the subscriptions behind its input.
 #[inline]
@@ -109,7 +100,7 @@ pub(super) fn enter_step(step: StepId, role: StepRole) -> impl Drop {
     let own = PollingStep { step, last_step: step, last_role: role };
     POLLING_STEP
         .set(Some(outer.filter(|_| role == StepRole::Worker).map_or(own, |later| PollingStep { step, ..later })));
-    RestoreOnDrop(move || POLLING_STEP.set(outer))
+    OnDrop(move || POLLING_STEP.set(outer))
 }
 
 /// Exposes the shards that `step` has stopped to upstream streams, until the returned guard is dropped.
@@ -126,7 +117,7 @@ pub(super) fn hold_back(step: &mut HoldBack, waker_if_full: Option<&Waker>) -> i
         SCOPE_LISTS.with_borrow_mut(|lists| lists.stopped.push(step.stopped.clone()));
     }
     let outer_waker_count = SCOPE_LISTS.with_borrow(|lists| lists.held_wakers.len());
-    RestoreOnDrop(move || {
+    OnDrop(move || {
         SCOPE.set(outer);
         if has_stops {
             SCOPE_LISTS.with_borrow_mut(|lists| lists.stopped.pop());
@@ -149,13 +140,13 @@ pub(crate) fn with_cleared_scope<R>(run: impl FnOnce() -> R) -> R {
     let has_scope = POLLING_STEP.get().is_some() || SCOPE.get() != PollScope::EMPTY;
     let _scope = has_scope.then(clear);
     let last_flush = LAST_FLUSH.get();
-    let _flush = RestoreOnDrop(move || LAST_FLUSH.set(last_flush));
+    let _flush = OnDrop(move || LAST_FLUSH.set(last_flush));
     run()
 }
 
 fn clear() -> impl Drop {
     let (poller, outer) = (POLLING_STEP.take(), SCOPE.replace(PollScope::EMPTY));
-    RestoreOnDrop(move || {
+    OnDrop(move || {
         POLLING_STEP.set(poller);
         SCOPE.set(outer);
     })
@@ -259,7 +250,7 @@ pub(crate) fn intended_wait(wait: Duration) -> Duration {
 pub(crate) fn linger(wait: Duration) -> impl Drop {
     let outer = SCOPE.get();
     SCOPE.set(PollScope { linger: outer.linger.saturating_add(intended_wait(wait)), ..outer });
-    RestoreOnDrop(move || SCOPE.set(outer))
+    OnDrop(move || SCOPE.set(outer))
 }
 
 /// Returns the total time for which the downstream steps intentionally hold an item.
@@ -274,7 +265,7 @@ pub(crate) fn total_linger() -> Duration {
 pub(crate) fn request_key_order(max_waiting: Option<NonZeroUsize>) -> impl Drop {
     let outer = SCOPE.get();
     SCOPE.set(PollScope { key_order: max_waiting, ..outer });
-    RestoreOnDrop(move || SCOPE.set(outer))
+    OnDrop(move || SCOPE.set(outer))
 }
 
 /// Returns the `max_waiting` of a downstream step that has [asked](request_key_order) for the order of each key.
