@@ -289,7 +289,9 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// the error, and can still commit them. Then the error is returned. If one of these calls fails, its error is
     /// returned instead.
     ///
-    /// A [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range returns its error at the end.
+    /// The future completes only once a subscription that it owns has closed. It then fails as
+    /// [`handle`](crate::DeliveryStreamExt::handle) does: for a [job](crate::KinesisStream::stop_at_tip) that has not
+    /// processed its whole range, a subscription that has failed, or a last checkpoint that may not be stored.
     ///
     /// Items that are not passed to `f` are never acknowledged.
     ///

@@ -104,8 +104,8 @@ impl<T, X> Retries<T, X> {
         self.queue.recheck_now(now);
     }
 
-    /// Removes the next retry that is due or cancelled, and returns its delivery unless that was nacked. Call this until
-    /// it returns `None`. A retry is due only if the step `has_slot`.
+    /// Removes the next retry that is due or cancelled, and returns its delivery unless that was nacked. Call this
+    /// until it returns `None`. A retry is due only if the step `has_slot`.
     pub(super) fn pop(&mut self, has_slot: bool, now: Instant) -> Option<(Option<Delivery<T>>, X)> {
         let is_cancelled = |retry: &mut Retry<T, X>| !retry.awaits_check() && retry.wanted().is_none();
         loop {

@@ -111,12 +111,12 @@ mod tests {
         /// Each step may push a waiter with a delay and an early time, lets some seconds pass, and may be a success.
         #[test]
         fn the_queue_agrees_with_a_sorted_list(
-            steps in vec((option::of((0..20_u64, option::of(0..20_u64))), 0..4_u64, any::<bool>(), any::<bool>()), 0..60),
+            steps in vec((option::of((0..20_u64, option::of(0..20_u64))), 0..4_u64, any::<(bool, bool)>()), 0..60),
         ) {
             let (mut queue, mut now) = (WaitQueue::new(INTERVAL), Instant::now());
             let (mut list, mut recheck_at) = (Vec::new(), None);
             let is_pointless = |id: usize| id.is_multiple_of(3);
-            for (id, (pushed, passed, is_success, has_slot)) in steps.into_iter().enumerate() {
+            for (id, (pushed, passed, (is_success, has_slot))) in steps.into_iter().enumerate() {
                 if let Some((delay, early)) = pushed {
                     let after = |seconds| now + Duration::from_secs(seconds);
                     queue.push(id, after(delay), early.map(after), now);

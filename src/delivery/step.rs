@@ -6,7 +6,7 @@
 //! 1. **Keep records that no handler has seen in a [`Buffered`] or a [`BufferedDelivery`].** These types count the
 //!    bytes of the records pushed into them. When dropped, they nack the records without using an attempt. Drop them
 //!    before the step's source. Put a [`ShieldStart`] before the step's fields and a [`ShieldEnd`] after them, so that
-//!    an `ack_on_drop` around the step acknowledges nothing that is dropped with it.
+//!    an `ack_on_drop` around the step acknowledges nothing that is dropped with it. An ending needs no shield.
 //! 2. **Keep a bounded read open** while the step may still nack a record, and apply backpressure once the step has
 //!    enough records from a shard. A [`FlowControlHold`] does both.
 //! 3. **Check the shard before starting work.** The delivery's [`ShardHandle`] returns the [`Assignment`] and whether

@@ -1,4 +1,4 @@
-//! The terminal step `handle`: calls a function for each delivery, settles the delivery according to the result, and
+//! The ending `handle`: calls a function for each delivery, settles the delivery according to the result, and
 //! closes the subscriptions gracefully (B9).
 //!
 //! **An error of the source causes a normal close,** unless the library handles that error itself. The source then ends

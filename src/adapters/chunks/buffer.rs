@@ -1,7 +1,7 @@
 //! Queues the chunks that are waiting for a call, and keeps polling the source while a call runs (B15).
 //!
-//! The items can be of any type, so the buffer cannot nack them. Instead they are dropped inside [`cancel_calls`], where
-//! dropping a delivery never acknowledges it.
+//! The items can be of any type, so the buffer cannot nack them. Instead they are dropped inside [`cancel_calls`],
+//! where dropping a delivery never acknowledges it.
 
 use std::{
     collections::VecDeque,

@@ -109,7 +109,9 @@ where
     /// at most `drain_timeout`. If the error carries a record, that record stays unsettled, and is delivered again
     /// after a restart. If the rows come through a channel, the error also closes the subscriptions.
     ///
-    /// A [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range returns its error at the end.
+    /// The future completes only once a subscription that it owns has closed. It then fails as
+    /// [`handle`](crate::DeliveryStreamExt::handle) does: for a [job](crate::KinesisStream::stop_at_tip) that has not
+    /// processed its whole range, a subscription that has failed, or a last checkpoint that may not be stored.
     ///
     /// # Cancel safety
     ///

@@ -138,7 +138,8 @@ impl SlowDrainWarning {
         }
     }
 
-    /// Returns `true` exactly once, when it is time to warn. The first call starts the timer, and the warning is due `drain` later.
+    /// Returns `true` exactly once, when it is time to warn. The first call starts the timer, and the warning is due
+    /// `drain` later.
     pub(super) fn take_if_due(&mut self, drain: Duration, now: Instant) -> bool {
         match *self {
             Self::Inactive => *self = Self::PendingSince(now),

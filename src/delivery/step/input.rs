@@ -285,7 +285,7 @@ impl StepInput {
         self.sources.iter().filter(is_timed).map(|source| &*source.context)
     }
 
-    /// Returns `true` unless the input has ended, or an earlier step has announced the end of each running subscription.
+    /// Returns `true` unless the input has ended, or an earlier step has announced that for each running subscription.
     #[inline]
     fn is_open(&self) -> bool {
         let mut running = self.sources.iter().filter(|source| source.context.lifecycle.is_running()).peekable();

@@ -17,12 +17,11 @@ use crate::{
     delivery::open_read::OpenReadGuard,
     engine::state::{
         context::SubscriptionContext,
-        job::ReportingStep,
         lifecycle::{CloseCause, input_end::InputEndGuard},
     },
     error::{KinesisError, service::StoreError},
     types::close_report::CloseReport,
-    util::stopwatch::StopwatchGuard,
+    util::{count_guard::CountGuard, stopwatch::StopwatchGuard},
 };
 
 /// A boxed future that is `Sync`, because the streams that store it are `Sync`.
@@ -42,7 +41,7 @@ pub(super) struct SourceSubscription {
     pub(super) open_read: Option<OpenReadGuard>,
     pub(super) chunk_call: Option<WatchedChunkCall>,
     /// Set if the step will return the subscription's outcome, so that the stream need not yield it.
-    pub(super) reporting: Option<ReportingStep>,
+    pub(super) reporting: Option<CountGuard>,
     /// The step's waker for waiting shards. `None` until the step first [listens](Self::listen_for_waiting_shards).
     listener: Option<Arc<AtomicWaker>>,
 }

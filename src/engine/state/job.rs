@@ -69,11 +69,9 @@ impl RangeProgress {
     }
 }
 
-/// A guard that exists while a step of the library will return the job's outcome.
-pub(crate) type ReportingStep = CountGuard;
-
 impl JobState {
-    pub(crate) fn add_reporting_step(&self) -> ReportingStep {
+    /// Returns a guard that exists while a step of the library will return the job's outcome.
+    pub(crate) fn add_reporting_step(&self) -> CountGuard {
         CountGuard::new(&self.reporting_steps, 1)
     }
 

@@ -112,6 +112,7 @@ impl Archive {
     /// - [`KinesisError::Invalid`] if two folders in `files` have the same name, or if the files could be too large for
     ///   S3.
     /// - The error of a [job](crate::KinesisStream::stop_at_tip) that has not processed its whole range.
+    /// - [`KinesisError::Store`] if the lease store did not accept the last checkpoint or the release.
     ///
     /// # Cancel safety
     ///

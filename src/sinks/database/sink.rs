@@ -186,11 +186,12 @@ impl<D: SinkDatabase> DatabaseSink<D> {
                 _ => pending().await,
             }
         };
+        let limits = (self.batch_size, self.connections);
         let transact = move |write| transaction::run(&self.table, self.timeout, write, insert.clone());
         select! {
             biased;
             reason = setup_failure => Err(KinesisError::invalid("sink", reason.to_string()).into()),
-            written = write_all(items, &self.sink_handle, (self.batch_size, self.connections), self.timeout, transact) => written,
+            written = write_all(items, &self.sink_handle, limits, self.timeout, transact) => written,
         }
     }
 }

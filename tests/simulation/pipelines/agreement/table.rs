@@ -302,7 +302,8 @@ table! {
 
     the_input_yields_an_error_while_a_call_hangs:
         Case { steps: failing_after_a_second, answer: |item| last(item, Answer::Hang), ..PLAIN }
-        => cell("invalid", 21, "a3"), except (&[EachChunk], "L9", WAITS), (&[Database], TIMES_OUT, cell("invalid", 10, "a3"));
+        => cell("invalid", 21, "a3"),
+        except (&[EachChunk], "L9", WAITS), (&[Database], TIMES_OUT, cell("invalid", 10, "a3"));
 
     the_subscription_fails_while_a_call_hangs:
         Case { event: Event::Failure, answer: |item| last(item, Answer::Hang), ..PLAIN }
@@ -314,7 +315,11 @@ table! {
     the_function_panics: Case { answer: |item| last(item, Answer::Panic), ..PLAIN } => cell("panic", 0, "a3");
 
     a_record_fails_once:
-        Case { settings: job, answer: |item| if item.attempt() == 1 { last(item, Answer::Fail) } else { Answer::Write }, ..PLAIN }
+        Case {
+            settings: job,
+            answer: |item| if item.attempt() == 1 { last(item, Answer::Fail) } else { Answer::Write },
+            ..PLAIN
+        }
         => cell("ok", 1, "a4");
 
     a_record_always_fails:
@@ -322,14 +327,23 @@ table! {
         => Cell { dead_letters: 1, ..cell("ok", 1, "a4") };
 
     a_record_is_rejected:
-        Case { settings: |stream| job(with_dead_letters(stream)), answer: |item| last(item, Answer::RejectAfter(0)), ..PLAIN }
+        Case {
+            settings: |stream| job(with_dead_letters(stream)),
+            answer: |item| last(item, Answer::RejectAfter(0)),
+            ..PLAIN
+        }
         => Cell { dead_letters: 1, ..cell("ok", 0, "a4") };
 
     a_record_is_rejected_without_dead_letters:
         Case { answer: |item| last(item, Answer::RejectAfter(0)), ..PLAIN } => cell("spent", 0, "a3");
 
     a_record_is_rejected_during_a_close:
-        Case { settings: with_dead_letters, event: Event::Close, answer: |item| last(item, Answer::RejectAfter(2)), ..PLAIN }
+        Case {
+            settings: with_dead_letters,
+            event: Event::Close,
+            answer: |item| last(item, Answer::RejectAfter(2)),
+            ..PLAIN
+        }
         => Cell { dead_letters: 1, ..cell("ok", 2, "a4") };
 
     a_call_ends_during_a_close:
@@ -352,7 +366,11 @@ table! {
         => cell("ok", 21, "a3"), except (&[EachChunk], "L9", WAITS);
 
     a_call_hangs_after_take_until_before_a_lookup:
-        Case { steps: |items| looked_up(until_a_second(items), 5), answer: |item| from_third(item, Answer::Hang), ..PLAIN }
+        Case {
+            steps: |items| looked_up(until_a_second(items), 5),
+            answer: |item| from_third(item, Answer::Hang),
+            ..PLAIN
+        }
         => cell("ok", 21, "a1"), except (&[EachChunk], "L9", WAITS);
 
     a_call_hangs_after_take_until_before_a_split:
@@ -364,7 +382,11 @@ table! {
         => cell("ok", 1, "a3"), except (&[Database], "B9: retries in place continue", cell("ok", 21, "a3"));
 
     the_sink_is_down_after_take_until_and_resequence:
-        Case { steps: |items| resequenced(until_a_second(items)), answer: |item| last(item, Answer::Unavailable), ..PLAIN }
+        Case {
+            steps: |items| resequenced(until_a_second(items)),
+            answer: |item| last(item, Answer::Unavailable),
+            ..PLAIN
+        }
         => cell("ok", 21, "a3"),
         except (&[Handle, EachChunk], "B9: a whole record is left to the next start", cell("ok", 1, "a3"));
 
