@@ -312,7 +312,7 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
         S: Stream,
         E: From<KinesisError>,
     {
-        let (source, buffer) = self.into_buffer(EndingNeeds::default());
+        let (source, buffer) = self.into_buffer(EndingNeeds { takes_deliveries: false, ..EndingNeeds::default() });
         TryForEachChunk::new(source, buffer, f)
     }
 

@@ -131,7 +131,7 @@ where
         E: From<KinesisError>,
     {
         let needs =
-            EndingNeeds { closes_sources: false, stops_probes: true, max_probe_records: MAX_CHUNK_PROBE_RECORDS };
+            EndingNeeds { stops_probes: true, max_probe_records: MAX_CHUNK_PROBE_RECORDS, ..EndingNeeds::default() };
         let (source, buffer) = self.into_buffer(needs);
         let writer = ChunkWriter::new(Handler::new(handler, interpret), &buffer);
         ProcessChunks(Ending::new(ChunkHandlerCalls { source, writer, buffer, timer: Timer::default() }))
@@ -242,7 +242,8 @@ where
             }
             // 6. Check the deadline in every round, because a sink that fails immediately always counts as progress
             //    here.
-            let wait = self.buffer.input.wait_for_batches(self.writer.has_work() || self.writer.has_blocked_rows());
+            let is_busy = self.writer.has_work() || self.writer.has_blocked_rows();
+            let wait = self.buffer.input.wait_for_batches(is_busy, &*self.source);
             if self.buffer.input.poll_deadlines(wait, self.writer.is_busy(), None, cx).is_ready() {
                 return Poll::Ready(());
             }

@@ -94,7 +94,7 @@ impl<S: Stream<Item = Result<Delivery<T>, E>>, T, U, E, F> Stream for ParallelDe
                 has_polled_source = true;
             } else if this.jobs.len() > 0 {
                 let wait = DrainWait::CallsBeforeEnding { has_timed_out: false };
-                ready!(this.input.poll_deadlines(wait, true, Some(this.jobs.len()), cx));
+                ready!(this.input.poll_deadlines(Some(wait), true, Some(this.jobs.len()), cx));
                 this.jobs.clear();
                 this.input.on_end();
             } else if let Some(error) = this.error.take() {

@@ -67,10 +67,10 @@ impl<U> Splitter<U> {
             // step needs (B11).
             let wants_input = !is_source_pending && !self.held.has_ended && !self.held.is_overfull();
             if self.held.has_ended {
-                // A hanging sink must see the end of the input to start its drain. An ending is notified directly. For
+                // A hanging sink must see the end of the input to start its drain. `handle` is notified directly. For
                 // any other sink, release the parts so that the end can follow them.
-                let is_polled_by_ending = self.input.is_polled_by_ending();
-                self.held.release(|shard| !is_polled_by_ending || !shard.is_running() || shard.is_suspended());
+                let is_polled_by_closer = self.input.is_polled_by_closer();
+                self.held.release(|shard| !is_polled_by_closer || !shard.is_running() || shard.is_suspended());
                 self.input.announce_end(self.held.len());
             }
             if self.held.len() > 0

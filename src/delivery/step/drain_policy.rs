@@ -3,7 +3,7 @@
 //! When its input ends, a step finishes the items that it has, however long that takes. It cancels its calls only if it
 //! finishes nothing for `drain_timeout`, so that a hung call cannot keep the program from exiting. A job, meaning a
 //! pipeline whose input has a known length, gets more time. The archive and `try_for_each_chunk` have no such timeout,
-//! and an earlier step has it only if an ending of the library follows, which can report what is left.
+//! and an earlier step has it only if its items go to an ending that allows it.
 
 use tokio::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use std::{
     task::{Context, Poll, Waker, ready},
 };
 
-use futures::FutureExt;
+use futures::{FutureExt, Stream};
 use tokio::time::{Duration, Instant};
 
 use super::{
@@ -30,7 +30,7 @@ use crate::{
         watchdog::chunk_calls::CallLimit,
     },
     error::KinesisError,
-    util::timer::Timer,
+    util::{count_guard::CountGuard, timer::Timer},
 };
 
 pub(crate) type DeliveryPoll<T, E> = Poll<Option<Result<Delivery<T>, E>>>;
@@ -81,7 +81,7 @@ impl StepInput {
     /// Creates the input of a step that ends the pipeline, and returns the result of
     /// [`poll_outcome`](Self::poll_outcome). A bounded read then ends its stream without that error.
     pub(crate) fn for_ending(needs: EndingNeeds) -> Self {
-        Self { ending: Some(needs), ..Self::new(StepRole::Ending) }
+        Self { ending: Some(needs), ..Self::new(if needs.closes_sources { StepRole::Closer } else { StepRole::Last }) }
     }
 
     #[inline]
@@ -90,7 +90,7 @@ impl StepInput {
     }
 
     fn closes_sources(&self) -> bool {
-        self.ending.is_some_and(|needs| needs.closes_sources)
+        self.role == StepRole::Closer
     }
 
     /// Sets the maximum number of items that the input will yield, which is the upper bound of its `size_hint`, or
@@ -124,8 +124,9 @@ impl StepInput {
         // Dropping the whole `Option` would cost a function call for each record.
         _ = hold_back_guard.map(drop);
         drop(poller_guard);
-        if discovers && poll_scope::has_discovered() {
-            self.add_discovered_sources();
+        if discovers && poll_scope::has_discovered() && self.add_discovered_sources() && self.role == StepRole::Last {
+            // An earlier step whose input has already ended starts its timeout only now that it knows of this step.
+            cx.waker().wake_by_ref();
         }
         polled
     }
@@ -141,9 +142,38 @@ impl StepInput {
     #[inline]
     pub(crate) fn count_items(&mut self, shard: &ShardHandle, count: usize) {
         self.max_remaining = self.max_remaining.saturating_sub(count);
-        if !self.sources.iter().rev().any(|source| Arc::ptr_eq(&source.context, &shard.state.context)) {
-            self.add_source(&shard.state.context, false);
+        let context = &shard.state.context;
+        if !self.sources.iter().rev().any(|source| Arc::ptr_eq(&source.context, context) && source.has_items) {
+            self.on_first_item(context);
         }
+    }
+
+    #[cold]
+    fn on_first_item(&mut self, context: &Arc<SubscriptionContext>) {
+        let is_origin = |source: &SourceSubscription| Arc::ptr_eq(&source.context, context);
+        if !self.sources.iter().any(is_origin) {
+            self.add_source(context, false);
+        }
+        self.sources.iter_mut().for_each(|source| source.has_items |= is_origin(source));
+        self.update_impatience();
+    }
+
+    /// Tells the earlier steps for which subscriptions they may give up on their items, and end early (B9).
+    ///
+    /// That is safe only if the items go to this ending. A closure may read another subscription on the side, and would
+    /// take a part of its items for all of them.
+    fn update_impatience(&mut self) {
+        let is_job = self.drain_policy.has_known_length || self.is_bounded();
+        let is_impatient = self.ending.is_some_and(|needs| needs.takes_deliveries && (needs.closes_sources || !is_job));
+        let has_one_source = self.contexts().filter(|context| !context.lifecycle.is_over()).count() == 1;
+        for source in &mut self.sources {
+            source.impatience = (is_impatient && (source.has_items || has_one_source))
+                .then(|| CountGuard::new(&source.context.pipeline.impatient_endings, 1));
+        }
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.contexts().any(|context| context.settings.stop_at.is_some())
     }
 
     /// Records that the input has yielded an error, which starts the [deadline](Self::poll_deadlines) of the calls.
@@ -233,16 +263,20 @@ impl StepInput {
     }
 
     /// Adds the subscriptions that registered with this step in the poll scope to `sources`, and marks them as polled.
-    /// Since the step's polls reach a subscription, the input is not a channel.
+    /// Since the step's polls reach a subscription, the input is not a channel. Returns whether any of them is new.
     #[cold]
-    fn add_discovered_sources(&mut self) {
+    fn add_discovered_sources(&mut self) -> bool {
+        let mut is_any_new = false;
         for context in poll_scope::take_discovered(self.id) {
             self.may_be_channel = false;
-            match self.sources.iter_mut().find(|source| Arc::ptr_eq(&source.context, &context)) {
-                Some(known) => known.is_polled = true,
-                None => self.add_source(&context, true),
+            if let Some(known) = self.sources.iter_mut().find(|source| Arc::ptr_eq(&source.context, &context)) {
+                known.is_polled = true;
+            } else {
+                self.add_source(&context, true);
+                is_any_new = true;
             }
         }
+        is_any_new
     }
 
     /// Adds a subscription to `sources`, the subscriptions behind this step's input.
@@ -254,8 +288,14 @@ impl StepInput {
         // A sink may outlive any number of subscriptions, so remove closed subscriptions from the list, unless
         // the step has to report their failure. A step that closes them needs all their reports.
         if !self.closes_sources() {
+            let mut has_failure = false;
             self.sources.retain(|source| {
-                !source.context.lifecycle.is_over() || self.ending.is_some() && source.outcome().is_err()
+                // Only the first failure is returned, but any job that has failed can end the step.
+                let mut is_reported = || {
+                    source.context.job_outcome().is_err()
+                        || source.outcome().is_err() && !mem::replace(&mut has_failure, true)
+                };
+                !source.context.lifecycle.is_over() || self.ending.is_some() && is_reported()
             });
         }
         let mut source = SourceSubscription::new(context, is_polled);
@@ -265,6 +305,7 @@ impl StepInput {
             context.job.is_counted.fetch_or(self.drain_policy.has_known_length, Relaxed);
         }
         self.sources.push(source);
+        self.update_impatience();
         self.close_waker = None;
     }
 
@@ -289,17 +330,15 @@ impl StepInput {
     #[inline]
     fn is_open(&self) -> bool {
         let mut running = self.sources.iter().filter(|source| source.context.lifecycle.is_running()).peekable();
-        // A channel may bring further subscriptions, unless the step ends with those that it knows.
-        let has_ended = |source: &SourceSubscription| {
-            source.context.pipeline.input_end.is_announced() && (source.is_polled || self.closes_sources())
-        };
-        !self.has_ended && (running.peek().is_none() || !running.all(has_ended))
+        let is_announced = |source: &SourceSubscription| source.context.pipeline.input_end.is_announced();
+        !self.has_ended && (running.peek().is_none() || !running.all(is_announced))
     }
 
-    /// Returns what a step that writes batches or chunks waits for: its own calls if it `is_busy`, or else its input.
-    pub(crate) fn wait_for_batches(&self, is_busy: bool) -> DrainWait {
-        let is_bounded = self.contexts().any(|context| context.settings.stop_at.is_some());
-        if is_busy { DrainWait::Batches { is_bounded } } else { DrainWait::BusyUpstreamStep }
+    /// Returns what a step that writes batches or chunks waits for, or `None` unless it `is_busy` with its last items.
+    pub(crate) fn wait_for_batches(&self, is_busy: bool, source: &impl Stream) -> Option<DrainWait> {
+        // An earlier step may announce its end although more follows, as in a `chain`. The size hint then has no bound.
+        let is_finite = || self.has_ended || source.size_hint().1.is_some();
+        (is_busy && is_finite()).then(|| DrainWait::Batches { is_bounded: self.is_bounded() })
     }
 
     /// Returns `true` if an error has overtaken parts that `split_each` was holding back.
@@ -316,10 +355,10 @@ impl StepInput {
         }
     }
 
-    /// Returns `true` if an ending is currently polling this step, and would therefore see an
+    /// Returns `true` if `handle` is currently polling this step, and would therefore see an
     /// [announcement](Self::announce_end) immediately.
-    pub(crate) fn is_polled_by_ending(&self) -> bool {
-        poll_scope::is_polled_by_ending() && self.timed_contexts().next().is_some()
+    pub(crate) fn is_polled_by_closer(&self) -> bool {
+        poll_scope::is_polled_by_closer() && self.timed_contexts().next().is_some()
     }
 
     /// Logs a warning that the step has nacked `left` items, because an earlier record with the same key cannot be
@@ -335,10 +374,10 @@ impl StepInput {
     }
 
     /// Returns `Ready` once the step must cancel its calls and end: the drain of a close has run out, the time after an
-    /// [error](Self::on_error) is up, or it [makes no progress](Self::poll_progress_timeout).
+    /// [error](Self::on_error) is up, or it [makes no progress](Self::poll_progress_timeout) in its `wait`.
     pub(crate) fn poll_deadlines(
         &mut self,
-        wait: DrainWait,
+        wait: Option<DrainWait>,
         has_calls: bool,
         items: Option<usize>,
         cx: &mut Context<'_>,
@@ -346,7 +385,12 @@ impl StepInput {
         if self.poll_drain_expired(has_calls, cx).is_ready() {
             return Poll::Ready(());
         }
-        let Some(failed_at) = self.failed_at else { return self.poll_progress_timeout(wait, items, cx) };
+        let Some(failed_at) = self.failed_at else {
+            if wait.is_none() {
+                self.no_progress.reset();
+            }
+            return wait.map_or(Poll::Pending, |wait| self.poll_progress_timeout(wait, items, cx));
+        };
         // No warning is logged in addition to the error.
         let Some(drain) = self.contexts().map(|context| context.settings.drain_timeout).max() else {
             return Poll::Pending;
@@ -554,12 +598,12 @@ impl StepInput {
     /// Waits until the sources have closed, and returns the first failure among them. Call this after dropping the
     /// source: a subscription that still runs then was only lent to the step, and is ignored.
     pub(crate) fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), KinesisError>> {
-        let closes_sources = self.closes_sources();
+        let (closes_sources, is_ending) = (self.closes_sources(), self.is_ending());
         for source in &mut self.sources {
             if source.context.lifecycle.is_running() {
                 source.context.job.is_counted.store(false, Relaxed);
             // The program may settle what it has kept only after the step has returned.
-            } else if closes_sources || source.context.is_job() || !source.awaits_program() {
+            } else if closes_sources || is_ending && source.context.is_job() || !source.awaits_program() {
                 ready!(source.poll_closed(cx));
             }
         }

@@ -76,12 +76,10 @@ pub(crate) enum StepRole {
     Collector,
     /// The step discovers the subscriptions, because it has work to cancel or to announce, or a chunk to flush.
     Worker,
-    /// The step is the last one, but cannot return an error. If a combinator drops a subscription, the subscription
-    /// still drains for this step's calls.
+    /// The step is the last one. If a combinator drops a subscription, that still drains for this step's calls.
     Last,
-    /// The step is the last one, and returns the outcome of its subscriptions. So the earlier steps may give up on
-    /// their items.
-    Ending,
+    /// The same, and the step also closes its subscriptions.
+    Closer,
 }
 
 /// Identifies the innermost step that is polling its source, and the last step of its pipeline.
@@ -195,8 +193,8 @@ pub(super) fn take_discovered(step: StepId) -> Vec<Arc<SubscriptionContext>> {
 }
 
 #[inline]
-pub(super) fn is_polled_by_ending() -> bool {
-    POLLING_STEP.get().is_some_and(|poller| poller.last_role == StepRole::Ending)
+pub(super) fn is_polled_by_closer() -> bool {
+    POLLING_STEP.get().is_some_and(|poller| poller.last_role == StepRole::Closer)
 }
 
 /// Returns `true` if a downstream step is full.

@@ -2,7 +2,7 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
@@ -35,6 +35,9 @@ pub(super) struct SourceSubscription {
     /// Whether the step's polls reach the subscription. If not, the step's input may be only a subset of the
     /// subscription's deliveries.
     pub(super) is_polled: bool,
+    pub(super) has_items: bool,
+    /// Set while the step, an ending, lets the earlier steps give up on this subscription's items.
+    pub(super) impatience: Option<CountGuard>,
     pub(super) announced_end: Option<InputEndGuard>,
     /// Measures the time in which the step has no free slot. `None` at other times.
     pub(super) saturation: Option<StopwatchGuard>,
@@ -59,6 +62,8 @@ impl SourceSubscription {
             report,
             drain_expiry: drain.fuse(),
             is_polled,
+            has_items: false,
+            impatience: None,
             announced_end: None,
             saturation: None,
             open_read: None,
@@ -74,10 +79,11 @@ impl SourceSubscription {
         listener.register(cx.waker());
     }
 
-    /// Returns `true` if the subscription is running, and the step lies between the subscription and an ending.
+    /// Returns `true` if the subscription is running, and the step lies between it and an ending that lets it give up.
     pub(super) fn feeds_ending(&self) -> bool {
         // An ending registers only after its first poll, in which the input may already end.
-        let has_ending = self.context.job.has_reporting_step() || poll_scope::is_polled_by_ending();
+        let is_first_poll = || !self.context.job.has_reporting_step() && poll_scope::is_polled_by_closer();
+        let has_ending = self.context.pipeline.impatient_endings.load(Relaxed) > 0 || is_first_poll();
         self.is_polled && self.context.lifecycle.is_running() && has_ending
     }
 

@@ -79,7 +79,7 @@ async fn a_new_constraint_stalls_the_health_until_records_are_written_again() {
         let health = stats.snapshot().health().to_string();
         assert!(health.starts_with("stalled") && health.contains("null value in column"), "{health}");
         let run = || stats.snapshot().shards[0].rejection_run;
-        assert_eq!((run(), stats.snapshot().shards[0].rejected), (75, 75));
+        assert_eq!((run(), stats.snapshot().shards[0].rejected), (80, 80));
         harness.until(50_000).await;
         assert_eq!((stats.snapshot().health().as_str(), run()), ("ok", 0));
     };

@@ -8,7 +8,7 @@ use crate::{
     config::redelivery::NackReason,
     delivery::Delivery,
     engine::state::{
-        failures::nack::{Disposition, Nack},
+        failures::nack::Disposition,
         queues::events::NackedRecord,
         shard::{ClockReading, DeliveryDecision, OpenCause, Shard},
     },
@@ -159,12 +159,11 @@ async fn a_record_is_not_redelivered_if_its_generation_ends_while_it_is_given_ba
             dead_letter_error: None,
             settlement: None,
         };
-        let disposition = shard.peek_disposition(record_id, Nack::Retry(None), Disposition::Redeliver(seconds(1)));
-        assert_eq!(disposition, Disposition::Redeliver(seconds(1)));
+        assert!(shard.peek_assignment(record_id).allows_delivery());
         if ends {
             shard.end_lease_term();
         }
-        shard.enqueue(nacked, disposition);
+        shard.enqueue(nacked, Disposition::Redeliver(seconds(1)));
         assert_eq!(context.events.next_due(), (!ends).then_some(now + seconds(1)));
     }
 }

@@ -177,7 +177,8 @@ mod tests {
         Evidence { blame: Blame::Record, may_be_bystander: false, is_given_up: false, origin: Origin::Other };
 
     fn settings(position_sink: PositionSink) -> Settings {
-        let (_, settings) = KinesisStream::reliable("s").dead_letter("dead").max_attempts(2).into_validated().unwrap();
+        let stream = KinesisStream::reliable("s").dead_letter("dead").max_attempts(2);
+        let (_, settings) = stream.sink_check(async || anyhow::Ok(())).into_validated().unwrap();
         Settings { position_sink, ..settings }
     }
 

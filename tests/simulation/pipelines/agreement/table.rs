@@ -16,11 +16,11 @@ use crate::{
     DeliveryStreamExt, HandlerError, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
         model::{
-            harness::{CapturedLogs, Harness, millis, reliable, seconds, works},
+            harness::{Harness, millis, reliable, seconds, works},
             script::{Fault, Rule},
             scripted_table::TableOp,
         },
-        pipelines::steps::{Item, Items, Transactions, index, items, split},
+        pipelines::steps::{Item, Items, Transactions, index, items, look_up, split},
     },
     sinks::database::recovery::FaultKind,
 };
@@ -158,7 +158,7 @@ impl Case {
     /// Runs the case under one ending, and returns a description of the difference from the `expected` cell.
     #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
     async fn difference(&self, ending: Ending, expected: Cell<'_>) -> Option<String> {
-        let (harness, database, logs) = (Harness::new(&["a"]), Transactions::one_by_one(), CapturedLogs::new());
+        let (harness, database) = (Harness::new(&["a"]), Transactions::one_by_one());
         harness.kinesis.put("a", 5);
         let stream = (self.settings)(reliable());
         let instance = harness.instance("me");
@@ -201,7 +201,7 @@ impl Case {
         let checkpoint = checkpoint.strip_prefix("after ").filter(|_| result != "waits").unwrap_or_default();
         let (seconds, dead_letters) = (harness.millis() / 1_000, harness.kinesis.written().len());
         let found = Cell { result: &result, seconds, dead_letters, checkpoint };
-        (found != expected).then(|| format!("{ending:?}: {found:?}, not {expected:?}, with {:#?}", logs.with("")))
+        (found != expected).then(|| format!("{ending:?}: {found:?}, not {expected:?}"))
     }
 
     #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
@@ -249,11 +249,16 @@ fn resequenced(items: Items) -> Items {
 
 /// A lookup that takes 100 ms, and whose service is down for the records from `down_from` on.
 fn looked_up(items: Items, down_from: usize) -> Items {
-    let look_up = async move |item: &Item| {
+    let find = async move |item: &Item| {
         sleep(millis(100)).await;
         if index(item) < down_from { Ok(item.payload().clone()) } else { Err(HandlerError::unavailable("down")) }
     };
-    items.map_retrying(8, look_up).boxed()
+    items.map_retrying(8, find).boxed()
+}
+
+/// A combinator of another crate, which holds `a4` for so many seconds.
+fn held_up(items: Items, time: u64) -> Items {
+    look_up(items, 8, move |item| seconds(if index(item) == 4 { time } else { 0 }))
 }
 
 /// Yields an error in place of `a3`.
@@ -395,7 +400,11 @@ table! {
         => cell("ok", 21, "a3"), except (&[EachChunk], "B15: it does not retry", cell("ok", 1, "a3"));
 
     a_lookup_is_down_after_take_until:
-        Case { steps: |items| looked_up(until_a_second(items), 4), ..PLAIN } => cell("ok", 21, "a3");
+        Case { steps: |items| looked_up(until_a_second(items), 4), ..PLAIN }
+        => cell("ok", 21, "a3"), except (&[EachChunk], "B9: its items can be of any type", WAITS);
+
+    a_combinator_holds_an_item_for_long_after_take_until:
+        Case { steps: |items| held_up(looked_up(until_a_second(items), 5), 30), ..PLAIN } => cell("ok", 30, "a4");
 
     a_call_hangs_after_take:
         Case { steps: three, answer: |item| from_third(item, Answer::Hang), ..PLAIN }

@@ -1,0 +1,123 @@
+//! An earlier step whose input has ended gives up only if the pipeline has no more to read, and is no job (B9).
+
+use std::{
+    cell::RefCell,
+    convert::Infallible,
+    future::{pending, ready},
+    sync::Arc,
+};
+
+use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, stream};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    Batch, ChunkStreamExt, DeliveryStreamExt, KinesisStream, TryChunkStreamExt,
+    simulation::{
+        model::harness::{Harness, millis, reliable, seconds},
+        pipelines::steps::{Item, Items, index, items, look_up, to_end},
+    },
+};
+
+const BATCHES: [&str; 2] = ["process", "process_chunks"];
+
+async fn records(shard: &str, count: usize, stream: KinesisStream) -> Items {
+    let harness = Harness::new(&[shard]);
+    harness.kinesis.put(shard, count);
+    items(harness.instance("me").subscribe(stream).await)
+}
+
+/// A `map_retrying` whose call takes `time(index)` seconds.
+fn retrying(items: Items, time: fn(usize) -> u64) -> Items {
+    let find = async move |item: &Item| {
+        sleep(seconds(time(index(item)))).await;
+        Ok::<_, Infallible>(item.payload().clone())
+    };
+    items.map_retrying(8, find).boxed()
+}
+
+/// Returns what the ending has written, or `None` if it still runs after 400 s.
+/// The call for `a0` takes `first` seconds.
+#[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
+async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
+    let written = RefCell::new(Vec::new());
+    let write = async |row: &Item| {
+        sleep(seconds(if row.payload() == "a0" { first } else { 0 })).await;
+        written.borrow_mut().push(row.payload().clone());
+        Ok::<_, Infallible>(())
+    };
+    let write_batch = async |batch: Arc<Batch<String>>| write(&batch.deliveries()[0]).await;
+    let pipeline = match ending {
+        "handle" => rows.handle(1, async |row| write(row).await).boxed_local(),
+        "process" => rows.batches(1).unwrap().process(1, &write_batch).boxed_local(),
+        _ => rows.try_chunks_timeout(1, millis(50)).process_chunks(&write_batch).boxed_local(),
+    };
+    timeout(seconds(400), pipeline).await.ok()?.unwrap();
+    Some(written.take())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_call_for_the_first_stream_of_a_chain_does_not_cost_the_second() {
+    for ending in BATCHES {
+        let first = retrying(records("a", 5, reliable()).await.take(2).boxed(), |index| 15 * index as u64);
+        let second = records("b", 2, reliable().stop_at_tip()).await;
+        let rows = written(ending, first.chain(second).boxed(), 25).await.unwrap();
+        assert!(rows.ends_with(&["b0".into(), "b1".into()]), "{ending}: {rows:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_channel_beside_a_stream_that_has_ended_keeps_the_pipeline_running() {
+    for ending in BATCHES {
+        let first = retrying(records("a", 5, reliable()).await.take(3).boxed(), |_| 0);
+        let (_sender, receiver) = mpsc::unbounded();
+        assert_eq!(written(ending, stream::select(first, receiver).boxed(), 25).await, None, "{ending}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_on_the_side_is_not_cut_short() {
+    for ending in ["handle", "process", "process_chunks"] {
+        let mut side = Some(records("b", 3, reliable()).await);
+        let joined = records("a", 1, reliable()).await.and_then(move |item| {
+            let found = retrying(side.take().unwrap().take_until(sleep(seconds(1))).boxed(), |_| 25);
+            found.map_ok(Item::ack).count().map(|count| Ok(item.map(|name| format!("{name}+{count}"))))
+        });
+        let rows = written(ending, joined.take_until(sleep(seconds(60))).boxed(), 0).await;
+        assert_eq!(rows.unwrap(), ["a0+3"], "{ending}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_that_hangs_gives_up_although_its_input_has_ended_in_the_first_poll() {
+    for ending in ["handle", "process", "process_chunks"] {
+        let rows = records("a", 2, reliable()).await;
+        sleep(seconds(1)).await;
+        let first = rows.take_while(|item| ready(item.as_ref().is_ok_and(|item| index(item) == 0))).boxed();
+        let hang = |item| pending::<()>().map(|()| Ok(item));
+        assert_eq!(written(ending, first.buffer_by_key(8, hang).boxed(), 0).await, Some(Vec::new()), "{ending}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_for_the_long_calls_of_earlier_steps() {
+    let slow = |item| sleep(seconds(330)).map(|()| Ok(item));
+    let keyed = records("a", 5, reliable()).await.take(1).buffer_by_key(8, slow).boxed();
+    assert_eq!(written("process", keyed, 0).await.unwrap(), ["a0"]);
+    let found = retrying(records("a", 5, reliable()).await.take(1).boxed(), |_| 0);
+    assert_eq!(written("process_chunks", look_up(found, 8, |_| seconds(330)), 0).await.unwrap(), ["a0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_under_for_each_chunk_can_settle_what_it_has_kept() {
+    let (harness, mut kept) = (Harness::new(&["a"]), Vec::new());
+    harness.kinesis.put("a", 5);
+    let mut rows = items(harness.instance("me").subscribe(reliable().stop_at_tip()).await);
+    let keep = |chunk: Vec<_>| {
+        kept.extend(chunk);
+        ready(())
+    };
+    to_end(rows.by_ref().chunks_timeout(2, millis(50)).for_each_chunk(keep)).await;
+    kept.into_iter().flatten().for_each(Item::ack);
+    sleep(seconds(1)).await;
+    assert_eq!(harness.checkpoint("a").await, "after a4");
+}
