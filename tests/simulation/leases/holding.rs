@@ -1,6 +1,7 @@
 //! Leases stay while the consumer is slow, and are released when it is time (L6, E2, E3).
 
 use futures::{StreamExt, future::join};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use crate::{
@@ -80,7 +81,7 @@ async fn a_lease_stays_while_the_consumer_works_long_on_one_record() {
     let mut subscription = me.subscribe(horizon()).await;
     let mut others = other.subscribe(horizon()).await;
     let record = next(&mut subscription).await;
-    assert!(within(&mut others, seconds(600)).await.is_empty());
+    assert!(within(&mut others, seconds(scaled(330, 600))).await.is_empty());
     assert_eq!(record.commit().await.unwrap(), Commit::Stored);
     assert_eq!((harness.owner("a").await.as_str(), harness.row("a").await.unwrap().epoch), ("me", 1));
 }

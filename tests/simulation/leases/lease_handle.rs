@@ -1,6 +1,7 @@
 //! The lease handle that long work checks (E2, E3).
 
 use futures::{FutureExt, StreamExt};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{sleep, timeout};
 
 use crate::simulation::model::{
@@ -18,7 +19,7 @@ async fn a_lease_handle_reports_the_lease_as_held_while_it_is_renewed() {
     let record = next(&mut subscription).await;
     let lease = record.lease();
     assert_eq!((lease.is_held(), lease.epoch(), lease.shard().as_str()), (true, 1, "a"));
-    assert!(timeout(seconds(600), lease.lost()).await.is_err());
+    assert!(timeout(seconds(scaled(120, 600)), lease.lost()).await.is_err());
     record.ack();
     assert!(lease.is_held(), "it outlives its delivery");
     drop(subscription);

@@ -99,21 +99,21 @@ async fn a_minute_of(shards: usize, instances: usize, stream: KinesisStream) -> 
 #[tokio::test(start_paused = true)]
 async fn idle_shards_cost_one_renewal_and_read_per_interval_and_one_read_of_the_leases_per_round() {
     assert_eq!(a_minute_of(1, 1, latest()).await, Calls::idle(1, 1, 60));
-    let many = shards(scaled(50, 1_000));
+    let many = shards(scaled(16, 1_000));
     assert_eq!(a_minute_of(many, 1, latest().poll_interval(seconds(60))).await, Calls::idle(many, 1, 1));
 }
 
 // E1
 #[tokio::test(start_paused = true)]
 async fn sharing_adds_only_listings_and_reads_of_the_leases() {
-    let shards = scaled(40, 1_000);
+    let shards = scaled(12, 1_000);
     assert_eq!(a_minute_of(shards, 4, latest().poll_interval(seconds(10))).await, Calls::idle(shards, 4, 6));
 }
 
 // A4: a checkpoint renews the lease.
 #[tokio::test(start_paused = true)]
 async fn busy_shards_store_one_checkpoint_per_interval_and_need_no_renewals() {
-    let shards = scaled(25, 100);
+    let shards = scaled(8, 100);
     let harness = harness(shards);
     let instances = [harness.instance("me")];
     let mut subscription = instances[0].subscribe(horizon()).await;
@@ -180,7 +180,7 @@ async fn renewals_are_spread_over_the_interval_and_each_lease_is_renewed_once_pe
     let harness = harness(SHARDS);
     let me = harness.instance("me");
     let subscription = me.subscribe(latest().poll_interval(seconds(60))).await;
-    sleep(seconds(scaled(15, 60))).await;
+    sleep(seconds(scaled(9, 60))).await;
     let times: Vec<Duration> = me.table.script.times_of(TableOp::Renew);
     let most = most_within(times, millis(100));
     assert!((SHARDS / 30..=64).contains(&most), "{most} renewals within 0.1 s");
@@ -223,7 +223,7 @@ async fn a_slow_store_gets_a_bounded_number_of_renewals_at_once_and_no_lease_is_
 // L9, E1
 #[tokio::test(start_paused = true)]
 async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lease() {
-    let shards = scaled(300, 1_000);
+    let shards = scaled(200, 1_000);
     // How long a write takes, and whether 96 at once are enough before leases are late.
     for (takes, suffice) in sampled(2, [(millis(50), true), (millis(2_500), false)]) {
         let harness = harness(shards);
@@ -237,7 +237,7 @@ async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lea
         let begun = Instant::now();
         records.into_iter().for_each(Delivery::ack);
         assert!(subscription.close().await.is_clean());
-        let longest = if suffice { millis(scaled(500, 1_300)) } else { seconds(12) };
+        let longest = if suffice { millis(scaled(400, 1_300)) } else { seconds(12) };
         assert!(begun.elapsed() <= longest, "{:?}", begun.elapsed());
         let mut times: Vec<Duration> = me.table.script.times_of(TableOp::Release);
         assert_eq!(times.len(), shards);
@@ -252,7 +252,7 @@ async fn closing_sends_a_bounded_number_of_writes_at_once_and_releases_every_lea
 // E1
 #[tokio::test(start_paused = true)]
 async fn refused_reads_of_many_shards_at_most_double_the_reads_of_the_leases() {
-    let (shards, time) = scaled((100, 120), (400, 300));
+    let (shards, time) = scaled((40, 120), (400, 300));
     for kind in sampled(3, [FailureKind::Rejected, FailureKind::NotFound, FailureKind::Denied]) {
         let harness = harness(shards);
         let me = harness.instance("me");

@@ -1,5 +1,6 @@
 //! Reads of the lease table and listings that take long (E1, H6).
 
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, sleep};
 
 use crate::{
@@ -79,7 +80,7 @@ async fn a_slow_read_of_the_table_does_not_make_live_leases_look_expired() {
     // The rows are as old as the request, and the answer takes 20 s.
     other.table.script.plan(Rule::on(TableOp::Leases).always(), Fault::DelayAnswer(seconds(20)));
     let _others = other.subscribe(horizon()).await;
-    sleep(seconds(300)).await;
+    sleep(seconds(scaled(150, 300))).await;
     assert_eq!(harness.shares().await, [("me".to_owned(), 2), ("other".to_owned(), 1)].into());
     let taken: Vec<_> = other.table.script.calls(TableOp::Take).into_iter().filter_map(|call| call.shard).collect();
     assert_eq!(taken, ["c".into()]);

@@ -1,6 +1,7 @@
 //! A lease store that fails, refuses or hangs (A1, A4, E3).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use crate::{
@@ -122,7 +123,8 @@ async fn failing_checkpoints_of_one_shard_block_neither_other_shards_nor_its_lea
     take(&mut subscription, 2).await.into_iter().for_each(Delivery::ack);
     sleep(millis(1_500)).await;
     me.table.fail(Rule::on(TableOp::Checkpoint).of("a").always());
-    for n in 1..=60 {
+    let rounds = scaled(25, 60);
+    for n in 1..=rounds {
         harness.kinesis.put("a", 1);
         harness.kinesis.put("b", 1);
         while let Ok(Some(item)) = timeout(seconds(1), subscription.next()).await {
@@ -137,7 +139,7 @@ async fn failing_checkpoints_of_one_shard_block_neither_other_shards_nor_its_lea
     assert_eq!((harness.owner("a").await.as_str(), harness.checkpoint("a").await.as_str()), ("me", "after a0"));
     me.table.script.heal();
     sleep(seconds(2)).await;
-    assert_eq!(harness.checkpoint("a").await, "after a60");
+    assert_eq!(harness.checkpoint("a").await, format!("after a{rounds}"));
     drop(others);
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use aws_config::Region;
 use aws_sdk_dynamodb::Client;
 use aws_types::sdk_config;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Duration, Instant, sleep, sleep_until, timeout};
 
 use crate::{
@@ -163,7 +164,7 @@ async fn the_manuals_service_is_ready_once_it_has_read_the_table_even_without_a_
     assert_eq!(standby.stats_handle().snapshot().leases.taken, 0);
 
     second.table.script.plan(Rule::on(TableOp::Leases).always(), Fault::Delay(seconds(1_000)));
-    sleep(seconds(300)).await;
+    sleep(seconds(scaled(130, 300))).await;
     assert!(is_ready(&standby), "an outage of the table takes no instance out of its load balancer");
     let manual = include_str!("../../../docs/production.md");
     assert!(manual.contains("if app.stats.snapshot().shards.is_empty() { StatusCode::SERVICE_UNAVAILABLE }"));

@@ -4,7 +4,7 @@ use futures::future::join_all;
 use kinesis_stream_seeds::scaled;
 use tokio::{select, time::sleep};
 
-use super::{EIGHT, shares};
+use super::{EIGHT, rarely_polled, shares};
 use crate::simulation::model::{
     script::{Fault, Rule},
     scripted_service::ServiceOp,
@@ -53,7 +53,7 @@ async fn the_leases_of_a_dead_instance_make_nobody_request_a_shard() {
     let instances = ["A", "B", "C"].map(|owner| harness.instance(owner));
     let mut fleet = Vec::new();
     for (instance, most) in instances.iter().zip([4, 2, 2]) {
-        fleet.push(instance.subscribe(latest().max_leases(most)).await);
+        fleet.push(instance.subscribe(rarely_polled(latest()).max_leases(most)).await);
         sleep(seconds(60)).await;
     }
     assert_eq!(harness.shares().await, shares([("A", 4), ("B", 2), ("C", 2)]));
@@ -126,7 +126,7 @@ async fn an_ignored_request_expires_and_another_shard_is_requested() {
     let instance = harness.instance("me");
     let me = async {
         let _subscription = instance.subscribe(latest()).await;
-        sleep(seconds(600)).await;
+        sleep(seconds(scaled(200, 600))).await;
     };
     select! {
         () = foreign => {}

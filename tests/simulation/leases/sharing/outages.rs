@@ -3,7 +3,7 @@
 use kinesis_stream_seeds::sampled;
 use tokio::time::{Duration, sleep};
 
-use super::shares;
+use super::{rarely_polled, shares};
 use crate::{
     error::service::StoreError,
     simulation::model::{
@@ -18,7 +18,7 @@ async fn even_fleet(harness: &Harness) -> (Vec<Instance>, Vec<crate::Subscriptio
     let (mut instances, mut fleet) = (Vec::new(), Vec::new());
     for owner in ["A", "B", "C", "D"] {
         let instance = harness.instance(owner);
-        fleet.push(instance.subscribe(latest()).await);
+        fleet.push(instance.subscribe(rarely_polled(latest())).await);
         instances.push(instance);
         sleep(millis(20_700)).await;
     }

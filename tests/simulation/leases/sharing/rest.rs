@@ -118,7 +118,7 @@ async fn dead_owners_are_replaced_in_time_while_one_watcher_lives() {
 // E9, E5
 #[tokio::test(start_paused = true)]
 async fn the_shards_of_an_instance_that_closes_are_taken_by_a_watcher() {
-    let mut fleet = Fleet::of(10, latest()).await;
+    let mut fleet = Fleet::of(scaled(6, 10), latest()).await;
     let (.., subscription) = fleet.remove(true, 1).await.remove(0);
     assert!(subscription.close().await.is_clean());
     assert!(fleet.recovery().await <= millis(3_100));

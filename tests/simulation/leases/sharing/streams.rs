@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kinesis_stream_seeds::{ReplayHint, Rng, sampled, seeds};
 use tokio::time::sleep;
 
+use super::rarely_polled;
 use crate::{
     lease::Lease,
     simulation::model::{
@@ -24,7 +25,8 @@ async fn reading(
 ) -> (Instance, Vec<Subscription>) {
     let (instance, mut subscriptions) = (harness.instance(owner), Vec::new());
     for stream in streams {
-        subscriptions.push(instance.subscribe_as_sibling(KinesisStream::reliable(format!("s{stream}"))).await);
+        subscriptions
+            .push(instance.subscribe_as_sibling(rarely_polled(KinesisStream::reliable(format!("s{stream}")))).await);
     }
     (instance, subscriptions)
 }

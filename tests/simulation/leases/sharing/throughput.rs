@@ -227,7 +227,7 @@ async fn an_instance_that_counts_shards_makes_the_fleet_count_them() {
     let one_hot = |shard| if shard == 5 { 30 } else { 1 };
     fleet.feed(60, one_hot).await;
     let takes = fleet.takes().await;
-    fleet.feed(120, one_hot).await;
+    fleet.feed(scaled(70, 120), one_hot).await;
     let rows = fleet.rows().await;
     assert_eq!((rows.iter().filter(|row| row.owner == rows[5].owner).count(), fleet.takes().await), (4, takes));
 }
@@ -264,7 +264,7 @@ async fn an_instance_whose_sink_hangs_asks_for_no_more_shards() {
         () = fleet.feed_sizes(200, &sizes) => {}
     }
     let takes = fleet.takes().await;
-    fleet.feed_sizes(scaled(200, 400), &sizes).await;
+    fleet.feed_sizes(scaled(130, 400), &sizes).await;
     let held = fleet.rows().await.iter().filter(|row| row.owner.as_deref() == Some("hung")).count();
     assert_eq!((held, fleet.takes().await), (4, takes));
 }

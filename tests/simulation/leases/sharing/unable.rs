@@ -4,7 +4,7 @@ use futures::StreamExt;
 use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{sleep, timeout};
 
-use super::{EIGHT, shares};
+use super::{EIGHT, rarely_polled, shares};
 use crate::{
     FanOut,
     error::service::FailureKind,
@@ -155,7 +155,7 @@ async fn a_reader_that_may_poll_does_so_also_if_another_instance_is_in_sight() {
 #[tokio::test(start_paused = true)]
 async fn an_instance_whose_trial_is_throttled_gets_its_share() {
     let harness = Harness::new(&EIGHT);
-    let _a = harness.instance("A").subscribe(latest()).await;
+    let _a = harness.instance("A").subscribe(rarely_polled(latest())).await;
     let b = harness.instance("B");
     b.service.fail(Rule::on(ServiceOp::GetRecords).always(), FailureKind::Denied);
     let _b = b.subscribe(latest()).await;

@@ -150,7 +150,7 @@ async fn a_bounded_read_whose_whole_range_has_expired_reports_that() {
 // H7, R8, B4
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_was_paused_for_longer_than_the_retention_reports_that_once() {
-    for (stream, has_record) in modes().into_iter().flat_map(|stream| [(stream.clone(), true), (stream, false)]) {
+    for (stream, has_record) in pairs(&modes(), &[true, false]) {
         let mut shard = Expiring::new(24);
         if has_record {
             shard.put();

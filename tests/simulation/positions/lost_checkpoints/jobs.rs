@@ -4,6 +4,7 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep};
 
 use super::expiry::{Expiring, modes};
+use crate::simulation::pipelines::pairs::pairs;
 use crate::{
     DeliveryStreamExt, ErrorClass, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::{
@@ -51,17 +52,15 @@ async fn late(on_trimmed: OnTrimmed) -> Expiring {
 // H7
 #[tokio::test(start_paused = true)]
 async fn a_daily_job_gets_every_hourly_record_and_no_alarm() {
-    for stream in modes() {
-        // How many minutes after the last record the job runs.
-        for offset in [0, 1, 30] {
-            let mut shard = Expiring::new(24);
-            for day in 0..10 {
-                shard.pass(1, 60 - offset);
-                shard.pass(23, 60);
-                shard.idle(offset);
-                assert_eq!(job(&shard, stream.clone().stop_at_tip()).await, (24, false), "day {day}, {offset} min");
-                sleep(seconds(6)).await;
-            }
+    // How many minutes after the last record the job runs.
+    for (stream, offset) in pairs(&modes(), &[0, 1, 30]) {
+        let mut shard = Expiring::new(24);
+        for day in 0..10 {
+            shard.pass(1, 60 - offset);
+            shard.pass(23, 60);
+            shard.idle(offset);
+            assert_eq!(job(&shard, stream.clone().stop_at_tip()).await, (24, false), "day {day}, {offset} min");
+            sleep(seconds(6)).await;
         }
     }
 }
@@ -231,28 +230,26 @@ async fn a_job_that_leaves_a_record_unsettled_does_not_hide_its_loss() {
 // H7, Z1
 #[tokio::test(start_paused = true)]
 async fn only_one_start_fails_for_a_sink_with_leases_in_memory() {
-    for on_trimmed in [OnTrimmed::Reject, OnTrimmed::Stick] {
-        for stream in [horizon(), horizon().stop_at_tip()] {
-            let mut shard = Expiring::new(24);
-            shard.harness.kinesis.keeps(DAY, on_trimmed);
-            let sink = Sink::default();
-            let mut failures = 0;
-            // The minutes without traffic before each start, and the records after them.
-            for (minutes, records) in [(0, 1), (1_800, 0), (0, 0), (0, 5), (0, 5)] {
-                shard.idle(minutes);
-                shard.pass(records, 1);
-                let instance = shard.harness.instance("me");
-                let store = MemoryLeaseStore::new();
-                let subscription = instance.subscribe_in_memory(sink.resumes(stream.clone()), &store).await;
-                let run = subscription.take_until(sleep(seconds(100))).try_for_each(async |delivery| {
-                    let position = delivery.sink_position();
-                    sink.write(&position, vec![(position.clone(), name(&delivery).to_owned())]).unwrap();
-                    delivery.ack();
-                    Ok(())
-                });
-                failures += usize::from(run.await.is_err());
-            }
-            assert_eq!((failures, sink.rows().len()), (1, 11), "{on_trimmed:?}");
+    for (on_trimmed, stream) in pairs(&[OnTrimmed::Reject, OnTrimmed::Stick], &[horizon(), horizon().stop_at_tip()]) {
+        let mut shard = Expiring::new(24);
+        shard.harness.kinesis.keeps(DAY, on_trimmed);
+        let sink = Sink::default();
+        let mut failures = 0;
+        // The minutes without traffic before each start, and the records after them.
+        for (minutes, records) in [(0, 1), (1_800, 0), (0, 0), (0, 5), (0, 5)] {
+            shard.idle(minutes);
+            shard.pass(records, 1);
+            let instance = shard.harness.instance("me");
+            let store = MemoryLeaseStore::new();
+            let subscription = instance.subscribe_in_memory(sink.resumes(stream.clone()), &store).await;
+            let run = subscription.take_until(sleep(seconds(100))).try_for_each(async |delivery| {
+                let position = delivery.sink_position();
+                sink.write(&position, vec![(position.clone(), name(&delivery).to_owned())]).unwrap();
+                delivery.ack();
+                Ok(())
+            });
+            failures += usize::from(run.await.is_err());
         }
+        assert_eq!((failures, sink.rows().len()), (1, 11), "{on_trimmed:?}");
     }
 }

@@ -51,7 +51,7 @@ async fn a_checkpoint_that_a_lowered_retention_trimmed_is_reported_after_a_minut
     harness.kinesis.iterators_live(seconds(300));
     assert_eq!(lost(&mut subscription).await, ("a1".to_owned(), false));
     assert_eq!(harness.millis() / 1_000, 61);
-    assert_eq!(names(&within(&mut subscription, seconds(600)).await), ["a3", "a4"]);
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(150, 600))).await), ["a3", "a4"]);
 }
 
 // R8, H7: the lag that the service reports rises with the retention.
@@ -66,7 +66,7 @@ async fn a_lost_checkpoint_is_reported_two_minutes_later_if_the_retention_was_ra
     harness.kinesis.keeps(7 * DAY, OnTrimmed::Stick);
     assert_eq!(lost(&mut subscription).await, ("a1".to_owned(), false));
     assert_eq!((harness.millis() - begun) / 1_000, 120);
-    assert_eq!(names(&within(&mut subscription, seconds(600)).await), ["a3", "a4"]);
+    assert_eq!(names(&within(&mut subscription, seconds(scaled(150, 600))).await), ["a3", "a4"]);
 }
 
 // R8, H7
@@ -86,7 +86,7 @@ async fn without_the_retention_a_checkpoint_is_not_given_up() {
 // R8, H7
 #[tokio::test(start_paused = true)]
 async fn shards_that_stand_still_together_read_the_retention_once() {
-    let shards: Vec<String> = (0..scaled(20, 100)).map(|n| format!("s{n:02}")).collect();
+    let shards: Vec<String> = (0..scaled(8, 100)).map(|n| format!("s{n:02}")).collect();
     let shards: Vec<&str> = shards.iter().map(String::as_str).collect();
     let harness = Harness::new(&shards);
     for shard in &shards {

@@ -1,6 +1,7 @@
 //! Seeks that fail, and failures after a seek (A6, R10, X2).
 
 use futures::{FutureExt, TryStreamExt};
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{at, drain, records};
@@ -202,7 +203,9 @@ async fn closing_ends_a_seek_whose_calls_hang() {
 // A6, E5: a shard that cannot be moved does not keep the instance from its other work.
 #[tokio::test(start_paused = true)]
 async fn a_seek_whose_calls_hang_ends_after_half_a_minute_and_names_the_shards() {
-    let shards: Vec<String> = (0..200).map(|n| format!("s{n:03}.")).collect();
+    // More shards than are moved at once.
+    let count: usize = scaled(80, 200);
+    let shards: Vec<String> = (0..count).map(|n| format!("s{n:03}.")).collect();
     let harness = Harness::new(&shards.iter().map(String::as_str).collect::<Vec<_>>());
     let me = harness.instance("me");
     let subscription = me.subscribe(horizon()).await;
@@ -210,7 +213,7 @@ async fn a_seek_whose_calls_hang_ends_after_half_a_minute_and_names_the_shards()
     let begun = harness.millis();
     let failed = subscription.seeker().seek(KinesisPosition::horizon()).await.unwrap_err();
     let KinesisError::Seek { shards, source, .. } = &failed else { panic!("{failed}") };
-    assert_eq!((shards.len(), source.kind(), harness.millis() - begun), (200, FailureKind::Unreachable, 30_000));
+    assert_eq!((shards.len(), source.kind(), harness.millis() - begun), (count, FailureKind::Unreachable, 30_000));
 }
 
 // A6, R10
