@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use kinesis_stream_seeds::scaled;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -213,7 +214,7 @@ fn one_instance_that_reads_too_slowly_fires_both_lags() {
 fn one_sink_that_is_down_fires_the_stall_and_its_line_names_the_cause() {
     let outcome = play(async |fleet| {
         fleet.set_one_sink(Sink::Down);
-        fleet.run(7).await;
+        fleet.run(scaled(6, 7)).await;
     });
     assert_eq!(outcome.fired(&[]), ["Stalled"]);
     assert_eq!(outcome.fired_if_late(), ["Stalled"]);
@@ -230,7 +231,7 @@ fn one_instance_without_permission_fires_the_stall() {
             .service
             .script
             .plan(Rule::on(ServiceOp::GetRecords).always(), Fault::Fail(FailureKind::Denied));
-        fleet.run(5).await;
+        fleet.run(scaled(4, 5)).await;
     });
     assert_eq!(outcome.fired(&[]), ["Stalled"]);
 }
@@ -240,7 +241,7 @@ fn one_instance_without_permission_fires_the_stall() {
 fn one_rejected_record_fires_its_alarm() {
     let outcome = play(async |fleet| {
         fleet.set_one_sink(Sink::RejectsOnce);
-        fleet.run(5).await;
+        fleet.run(scaled(4, 5)).await;
     });
     assert_eq!(outcome.fired(&[]), ["GivenUp"]);
     assert_eq!(outcome.fired_if_late(), ["GivenUp"]);
@@ -358,7 +359,7 @@ fn a_short_outage_that_two_minutes_see_fires_no_alarm() {
             }
             fleet.run(1).await;
         }
-        fleet.run(3).await;
+        fleet.run(scaled(2, 3)).await;
     });
     let mut stalled: Vec<_> =
         outcome.lines.iter().filter(|line| line["Stalled"] == 1).map(|line| second(line) / 60).collect();
@@ -416,7 +417,8 @@ fn no_alarm_fires_for_a_rolling_deploy_with_twelve_starts_in_twelve_minutes() {
 #[test]
 fn frequent_runs_fire_the_restarts_unless_they_are_a_job() {
     let outcome = play(async |fleet| {
-        for _ in 0..30 {
+        // The alarm needs four periods of five minutes.
+        for _ in 0..scaled(18, 30) {
             fleet.stop().await;
             fleet.run(1).await;
             fleet.join(stream(), Sink::Works).await;

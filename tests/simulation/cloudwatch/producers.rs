@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::SinkExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{alarms::Stack, lines_of};
@@ -14,10 +15,10 @@ use crate::{
     },
 };
 
-const MINUTES: u64 = 12;
-
 /// The alarms that fire for a producer of two records a second.
 fn fired(service: impl FnOnce() -> Arc<PutService>) -> Vec<String> {
+    // The alarm looks at seven minutes.
+    let minutes: u64 = scaled(8, 12);
     let lines = lines_of(async |metrics| {
         let broker = KinesisBroker::on(service()).cloudwatch_metrics(metrics).connect().await.unwrap();
         let mut sink = broker.publisher().sink(PublishTo::new("s").delivery_timeout(seconds(6 * 3_600))).unwrap();
@@ -27,10 +28,10 @@ fn fired(service: impl FnOnce() -> Arc<PutService>) -> Vec<String> {
                 sleep(millis(500)).await;
             }
         };
-        timeout(seconds(MINUTES * 60), produce).await.unwrap_err();
+        timeout(seconds(minutes * 60), produce).await.unwrap_err();
     });
     // The exit fails the records in flight, but its line is in the next minute.
-    Stack::new(&[("AlarmIfGone", "false")]).fired(&lines, MINUTES, 0)
+    Stack::new(&[("AlarmIfGone", "false")]).fired(&lines, minutes, 0)
 }
 
 fn down_for(outage_seconds: u64) -> Arc<PutService> {

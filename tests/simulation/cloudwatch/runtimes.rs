@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{metrics, paused, sum};
+use crate::simulation::pipelines::pairs::pairs;
 use crate::{
     CloudWatchMetrics, FailureKind, KinesisBroker, Outgoing,
     simulation::model::{
@@ -32,33 +33,32 @@ enum FirstRuntime {
 // L11
 #[test]
 fn a_subscription_on_a_second_runtime_writes_all_its_lines() {
-    for connects_again in [true, false] {
-        for state in [FirstRuntime::HasEnded, FirstRuntime::EndsMeanwhile, FirstRuntime::IsIdle] {
-            let lines = lines_of_runtimes(|metrics| {
-                let (first, second) = (paused(), paused());
-                let harness = second.block_on(async { Harness::new(&["a"]) });
-                let instance = second.block_on(async { harness.instance("one") });
-                let broker = KinesisBroker::on(instance.service).cloudwatch_metrics(metrics);
-                let mut connected = first.block_on(Box::pin(broker.clone().connect())).unwrap();
-                let first = Some(first).take_if(|_| state != FirstRuntime::HasEnded);
-                if connects_again {
-                    connected = second.block_on(Box::pin(broker.connect())).unwrap();
-                }
-                let mut subscription = second.block_on(Box::pin(connected.subscribe(horizon()))).unwrap();
-                let _first = { first }.take_if(|_| state == FirstRuntime::IsIdle);
-                second.block_on(Box::pin(async {
-                    harness.kinesis.put("a", 1);
-                    next(&mut subscription).await.ack();
-                    sleep(seconds(70)).await;
-                }));
-                drop(second);
-            });
-            let health: Vec<_> = lines.iter().map(|line| line["health"].as_str().unwrap_or("none")).collect();
-            // The end of the first runtime adds a line, because the process could exit then.
-            let running = vec!["ok"; 2 + usize::from(state == FirstRuntime::EndsMeanwhile)];
-            assert_eq!(health, [vec!["none"], running, vec!["ended"]].concat(), "{state:?}, {connects_again}");
-            assert_eq!(sum(&lines, "Acked"), 1);
-        }
+    let states = [FirstRuntime::HasEnded, FirstRuntime::EndsMeanwhile, FirstRuntime::IsIdle];
+    for (connects_again, state) in pairs(&[true, false], &states) {
+        let lines = lines_of_runtimes(|metrics| {
+            let (first, second) = (paused(), paused());
+            let harness = second.block_on(async { Harness::new(&["a"]) });
+            let instance = second.block_on(async { harness.instance("one") });
+            let broker = KinesisBroker::on(instance.service).cloudwatch_metrics(metrics);
+            let mut connected = first.block_on(Box::pin(broker.clone().connect())).unwrap();
+            let first = Some(first).take_if(|_| state != FirstRuntime::HasEnded);
+            if connects_again {
+                connected = second.block_on(Box::pin(broker.connect())).unwrap();
+            }
+            let mut subscription = second.block_on(Box::pin(connected.subscribe(horizon()))).unwrap();
+            let _first = { first }.take_if(|_| state == FirstRuntime::IsIdle);
+            second.block_on(Box::pin(async {
+                harness.kinesis.put("a", 1);
+                next(&mut subscription).await.ack();
+                sleep(seconds(70)).await;
+            }));
+            drop(second);
+        });
+        let health: Vec<_> = lines.iter().map(|line| line["health"].as_str().unwrap_or("none")).collect();
+        // The end of the first runtime adds a line, because the process could exit then.
+        let running = vec!["ok"; 2 + usize::from(state == FirstRuntime::EndsMeanwhile)];
+        assert_eq!(health, [vec!["none"], running, vec!["ended"]].concat(), "{state:?}, {connects_again}");
+        assert_eq!(sum(&lines, "Acked"), 1);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Jobs whose records expire before they are read (H7, R6).
 
 use futures::{StreamExt, TryStreamExt};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep};
 
 use super::{Answer, ENDINGS, Handle, Job, Loop, job};
@@ -39,9 +39,8 @@ fn assert_lost(result: Result<(), KinesisError>, context: impl std::fmt::Debug) 
 // H7, B6
 #[tokio::test(start_paused = true)]
 async fn a_job_that_misses_a_night_processes_the_rest_and_fails_once() {
-    for (ending, day) in
-        ENDINGS.into_iter().flat_map(|ending| [(ending, office_day as fn(&mut _) -> _), (ending, steady_day)])
-    {
+    let days: [fn(&mut Expiring) -> usize; 2] = [office_day, steady_day];
+    for (ending, day) in pairs(&ENDINGS, &days) {
         let (mut shard, nightly) = (Expiring::new(24), Job::new(ending));
         day(&mut shard);
         nightly.run(&shard.harness, job()).await.unwrap();
@@ -58,19 +57,19 @@ async fn a_job_that_misses_a_night_processes_the_rest_and_fails_once() {
 // H7
 #[tokio::test(start_paused = true)]
 async fn an_expired_stop_is_a_loss_whatever_the_shard_has_had_before_and_since() {
-    for on_trimmed in [OnTrimmed::Land, OnTrimmed::Reject, OnTrimmed::Stick] {
-        for (before, since) in [(0, 0), (0, 5), (5, 0), (5, 5)] {
-            let (mut shard, nightly) = (Expiring::new(24), Job::new(Loop));
-            shard.harness.kinesis.keeps(DAY, on_trimmed);
-            shard.pass(before, 1);
-            nightly.run(&shard.harness, job()).await.unwrap();
-            shard.pass(3, 1);
-            shard.idle(40 * 60);
-            shard.pass(since, 1);
-            assert_lost(nightly.run(&shard.harness, job()).await, (on_trimmed, before, since));
-            assert_eq!(nightly.rows(), before + since);
-            nightly.run(&shard.harness, job()).await.unwrap();
-        }
+    for (on_trimmed, (before, since)) in
+        pairs(&[OnTrimmed::Land, OnTrimmed::Reject, OnTrimmed::Stick], &[(0, 0), (0, 5), (5, 0), (5, 5)])
+    {
+        let (mut shard, nightly) = (Expiring::new(24), Job::new(Loop));
+        shard.harness.kinesis.keeps(DAY, on_trimmed);
+        shard.pass(before, 1);
+        nightly.run(&shard.harness, job()).await.unwrap();
+        shard.pass(3, 1);
+        shard.idle(40 * 60);
+        shard.pass(since, 1);
+        assert_lost(nightly.run(&shard.harness, job()).await, (on_trimmed, before, since));
+        assert_eq!(nightly.rows(), before + since);
+        nightly.run(&shard.harness, job()).await.unwrap();
     }
 }
 
@@ -106,7 +105,7 @@ async fn a_late_job_is_ok_if_the_server_has_kept_its_records() {
 // H7
 #[tokio::test(start_paused = true)]
 async fn a_punctual_daily_job_is_ok() {
-    for (ending, on_trimmed) in ENDINGS.into_iter().flat_map(|it| [(it, OnTrimmed::Land), (it, OnTrimmed::Reject)]) {
+    for (ending, on_trimmed) in pairs(&ENDINGS, &[OnTrimmed::Land, OnTrimmed::Reject]) {
         let (mut shard, nightly) = (Expiring::new(24), Job::new(ending));
         shard.harness.kinesis.keeps(DAY, on_trimmed);
         for (day, late) in [0, 1, 45, 300].into_iter().enumerate() {
@@ -156,7 +155,7 @@ async fn a_start_before_the_retention_is_refused_unless_checkpoints_make_it_irre
     for ending in ENDINGS {
         let (mut shard, nightly) = (Expiring::new(24), Job::new(ending));
         let from = KinesisPosition::timestamp(shard.harness.kinesis.millis());
-        let kept = shard.pass(1_440, 2);
+        let kept = shard.pass(scaled(144, 1_440), scaled(20, 2));
         let run = async |shard: &Expiring, stream| {
             let subscription = start(shard.harness.instance("me").context(nightly.resume(stream))).await?;
             nightly.write_all(items(subscription)).await

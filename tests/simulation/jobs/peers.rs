@@ -45,7 +45,7 @@ async fn a_job_beside_a_stuck_run_fails_after_its_patience_and_names_the_owner()
 #[tokio::test(start_paused = true)]
 async fn a_job_waits_for_a_slow_peer_for_longer_than_its_patience() {
     let records = scaled(80, 200);
-    for ending in sampled(2, ENDINGS) {
+    for ending in sampled(4, ENDINGS) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", records);
         let nightly = Job::new(ending);
@@ -80,15 +80,17 @@ async fn a_job_takes_over_from_a_peer_that_dies() {
 // B6, Z3
 #[tokio::test(start_paused = true)]
 async fn each_of_three_instances_returns_only_when_all_shards_are_done() {
+    let (some, most) = scaled((12, 24), (40, 90));
+    let all = 3 + some + most;
     for (ending, stop) in pairs(&ENDINGS, &[0, 1, 2]) {
         let harness = Harness::new(&["a", "b", "c"]);
-        for (shard, records) in [("a", 3), ("b", 40), ("c", 90)] {
+        for (shard, records) in [("a", 3), ("b", some), ("c", most)] {
             harness.kinesis.put(shard, records);
         }
         let (stop, records) = match stop {
-            0 => (KinesisPosition::latest(), 133),
-            1 => (KinesisPosition::timestamp(harness.kinesis.millis() + scaled(60_000, 200_000)), 133),
-            _ => (KinesisPosition::after("a", "a1"), 132),
+            0 => (KinesisPosition::latest(), all),
+            1 => (KinesisPosition::timestamp(harness.kinesis.millis() + scaled(20_000, 200_000)), all),
+            _ => (KinesisPosition::after("a", "a1"), all - 1),
         };
         let nightly = Job::new(ending);
         let instance = async |at: u64| {

@@ -1,6 +1,7 @@
 //! Jobs whose records all become dead letters (B6, A13).
 
 use futures::TryStreamExt;
+use kinesis_stream_seeds::scaled;
 
 use super::{Answer, ENDINGS, Job, job, letters};
 use crate::{
@@ -51,12 +52,13 @@ async fn a_test_of_a_job_may_reject_its_only_record() {
 // A13
 #[tokio::test(start_paused = true)]
 async fn stop_after_rejections_limits_the_dead_letters_of_all_shards_and_batches() {
+    let records: usize = scaled(600, 1_704);
     let mut surplus = Vec::new();
     for (ending, shards) in pairs(&ENDINGS, &[1, 4, 12]) {
         let names: Vec<_> = ('a'..='z').take(shards).map(String::from).collect();
         let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
         for shard in &names {
-            harness.kinesis.put(shard, 1_704 / shards);
+            harness.kinesis.put(shard, records / shards);
         }
         let mut nightly = Job::new(ending).answering(|_| Answer::Rejects);
         let subscription = nightly.subscribe(&harness, "me", job().stop_after_rejections(100)).await;
@@ -69,7 +71,7 @@ async fn stop_after_rejections_limits_the_dead_letters_of_all_shards_and_batches
         surplus.extend((written > 100 + 19 * shards).then_some((ending, shards, written)));
         nightly = nightly.answering(|_| Answer::Stores);
         nightly.run(&harness, job()).await.unwrap();
-        assert!(nightly.rows() + written >= 1_704, "{ending:?} loses records of {shards} shards");
+        assert!(nightly.rows() + written >= records, "{ending:?} loses records of {shards} shards");
     }
     assert_eq!(surplus, []);
 }
