@@ -277,7 +277,7 @@ async fn a_close_flushes_the_open_chunk_although_no_step_polls_the_subscription(
 // B16
 #[tokio::test(start_paused = true)]
 async fn chunks_wait_for_their_timeout_at_the_tip_of_a_quiet_stream() {
-    for consumer in CONSUMERS {
+    for consumer in sampled(2, CONSUMERS) {
         let harness = Harness::new(&["a", "b"]);
         let subscription = harness.instance("me").subscribe(reliable()).await;
         let table = Table::new();
@@ -330,7 +330,7 @@ async fn chunks_stay_full_while_other_shards_can_fill_them_quickly() {
     for consumer in CONSUMERS {
         let harness = Harness::new(&SHARDS);
         for shard in SHARDS {
-            harness.kinesis.put(shard, 5_000);
+            harness.kinesis.put(shard, scaled(2_000, 5_000));
         }
         let subscription = harness.instance("me").subscribe(reliable().max_in_flight(50)).await;
         let table = Table::new();

@@ -4,7 +4,7 @@ use std::{io, sync::Mutex};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::{select, time::sleep};
 
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
 };
 
 const QUIET: [&str; 4] = ["w", "x", "y", "z"];
-const EVENTS: u32 = 400;
 
 /// Shards with a backlog, and the quiet ones.
 struct Scene {
@@ -32,7 +31,7 @@ impl Scene {
         let data = Bytes::from(vec![0; record_bytes]);
         for shard in backlogs {
             harness.kinesis.limit_events(shard, 1_000);
-            (0..50_000 / backlogs.len()).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
+            (0..scaled(25_000, 50_000) / backlogs.len()).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
         }
         for shard in QUIET {
             harness.kinesis.limit_events(shard, quiet_records);
@@ -51,7 +50,8 @@ impl Scene {
     /// milliseconds.
     async fn check(&self, record_bytes: usize, limit: u64) {
         let data = Bytes::from(vec![0; record_bytes]);
-        for _ in 0..EVENTS {
+        let events: u32 = scaled(200, 400);
+        for _ in 0..events {
             sleep(millis(100)).await;
             for shard in QUIET {
                 (0..self.quiet_records).for_each(|_| self.harness.kinesis.put_data(shard, data.clone()));
@@ -62,7 +62,7 @@ impl Scene {
         let longest = latencies.iter().max().unwrap().unsigned_abs();
         println!("the longest latency is {longest} ms");
         assert!(longest < limit, "a record has taken {longest} ms");
-        assert_eq!(latencies.len(), QUIET.len() * (EVENTS * self.quiet_records) as usize);
+        assert_eq!(latencies.len(), QUIET.len() * (events * self.quiet_records) as usize);
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::{
     sync::Mutex,
     time::{sleep, timeout},
@@ -75,7 +75,9 @@ fn no_sink_freezes_a_lookup_that_holds_the_lock_that_the_sink_needs() {
 // B11, A14
 #[test]
 fn a_slow_sink_makes_no_lookup_time_out() {
-    for (records, sink) in sampled(2, [(1_000, Sink::Handle(4)), (200, Sink::Handle(1)), (200, Sink::Archive(1))]) {
+    for (records, sink) in
+        sampled(2, [(scaled(300, 1_000), Sink::Handle(4)), (200, Sink::Handle(1)), (200, Sink::Archive(1))])
+    {
         let logs = CapturedLogs::new();
         let run = play(&Scene { write_time: 1_000, ends: 260_000, ..backlog(records, &[Step::MapRetrying(64)], sink) });
         assert_eq!((run.written(0..1), run.seen.lookups), (records, records), "{sink:?}");
@@ -104,7 +106,7 @@ fn batches_fill_behind_a_lookup_while_all_slots_are_taken() {
         2,
         [(1, Sink::Process { n: 1, size: 100 }), (8, Sink::Process { n: 4, size: 100 }), (12, Sink::Database(100))],
     ) {
-        let healthy = vec![Load::backlog(2_500); shards];
+        let healthy = vec![Load::backlog(scaled(1_600, 2_500)); shards];
         let scene = Scene { healthy, lookup_time: 4, write_time: 300, ends: 4_000, ..backlog(0, &[], sink) };
         let rates = [vec![Step::MapRetrying(16)], Vec::new()]
             .map(|steps| play(&Scene { steps, ..scene.clone() }).rate(0..shards, 1_000..4_000));

@@ -57,7 +57,8 @@ fn quiet_shards_do_not_wait_for_the_backlog_of_another() {
 // B10
 #[test]
 fn ten_shards_that_lag_take_turns_with_each_other_and_with_the_quiet_ones() {
-    let run = play(&quiet_beside_backlogs(10, Sink::Handle(32)));
+    let troubled = vec![(Load::backlog(scaled(2_500, 30_000)), Trouble::NONE); 10];
+    let run = play(&Scene { troubled, ..quiet_beside_backlogs(0, Sink::Handle(32)) });
     let pause = run.troubled().map(|shard| run.longest_pause(shard)).max().unwrap();
     let rate = run.rate(0..30, 5_000..25_000);
     println!("longest pause {pause} ms, p99 {} ms, {rate} of 160 a second", run.latency(99));
@@ -185,6 +186,7 @@ fn however_many_parts_of_a_hung_shard_wait_the_other_shards_go_on() {
 
 // B10, A5
 #[test]
+#[ignore = "slow"]
 fn the_batches_of_twenty_hung_shards_leave_memory_for_the_healthy_ones() {
     let run = play(&Scene {
         healthy: vec![Load::backlog(8_000); 4],

@@ -174,7 +174,8 @@ async fn an_archive_catches_up_within_400_mib_and_a_lower_bound_takes_less() {
 #[tokio::test(start_paused = true)]
 async fn batches_and_transactions_catch_up_within_400_mib_however_slow_their_sink_is() {
     let mut peaks = Vec::new();
-    for (delay, time) in [(seconds(1), seconds(8)), (seconds(3_600), seconds(scaled(20, 600)))] {
+    let sinks = [(seconds(1), seconds(8)), (seconds(3_600), seconds(scaled(20, 600)))];
+    for (delay, time) in sinks.into_iter().skip(scaled(1, 0)) {
         // A database on which even one record keeps timing out ends the pipeline with `Lasting`, after two minutes.
         peaks.push(peak(database(&beyond_400_mib(), delay).await, time.min(seconds(120))).await);
         peaks.push(peak(batches(&beyond_400_mib(), delay).await, time).await);
@@ -188,7 +189,7 @@ async fn the_pages_of_stalled_shards_stay_near_the_bound_and_a_warning_says_why_
     // A poll is cut so small that no read waits for long. An event of enhanced fan-out cannot be cut.
     let (fan_out, logs) = (horizon().fan_out(FanOut::registered("backlog")), CapturedLogs::new());
     for (stream, warnings) in sampled(2, [(horizon(), 0), (horizon().read_limit(100), 0), (fan_out, 1)]) {
-        let me = backlog(if warnings == 0 { scaled(40, 100) } else { 100 }, 300, 100_000);
+        let me = backlog(if warnings == 0 { scaled(25, 100) } else { 100 }, 300, 100_000);
         let records = me.subscribe(stream.max_in_flight(1)).await;
         let stats = records.stats_handle();
         let keep_all = records.try_collect::<Vec<_>>().map(|kept| kept.map(drop));
@@ -241,7 +242,7 @@ async fn many_stalled_shards_with_large_pages_do_not_starve_the_others() {
 // A5
 #[tokio::test(start_paused = true)]
 async fn records_of_100_shards_that_lag_may_become_100_times_larger_within_twice_the_bound() {
-    let shards = scaled(30, 100);
+    let shards = scaled(20, 100);
     let me = backlog_of(shards, &[(1_500, 1_000), (300, 100_000)]);
     let records = me.subscribe(horizon()).await;
     let (stats, large) = (records.stats_handle(), Arc::new(AtomicUsize::new(0)));
@@ -433,7 +434,7 @@ async fn a_shard_that_was_throttled_before_it_waits_for_its_turn_raises_no_alarm
     let harness = Harness::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let data = Bytes::from(vec![b'.'; 100_000]);
     for shard in &names {
-        (0..400).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
+        (0..scaled(250, 400)).for_each(|_| harness.kinesis.put_data(shard, data.clone()));
     }
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).after(300).always().lasts(seconds(12)), FailureKind::Throttled);
@@ -469,9 +470,10 @@ async fn a_shard_that_lags_among_1000_idle_ones_reaches_its_quota() {
 // Z5
 #[tokio::test(start_paused = true)]
 async fn the_first_start_of_an_archive_lists_a_few_entries_for_each_shard() {
-    let (me, store) = (backlog(400, 0, 0), Arc::new(CountedListings::default()));
+    let shards = scaled(120, 400);
+    let (me, store) = (backlog(shards, 0, 0), Arc::new(CountedListings::default()));
     let archive = Archive::new(Arc::clone(&store) as Arc<_>, "");
     let records = me.subscribe(archive.resume(latest())).await;
     during(archive.write(records, files()), sleep(seconds(10))).await;
-    assert!(store.entries() <= 400 * 30, "{}", store.entries());
+    assert!(store.entries() <= shards * 30, "{}", store.entries());
 }

@@ -43,14 +43,15 @@ async fn finish(world: &Arc<World>, instances: u64, records: usize, poison: &[&s
 // A18
 #[tokio::test(start_paused = true)]
 async fn a_record_that_ends_any_pipeline_is_set_aside() {
+    let (records, poison) = scaled((120, "a50"), (300, "a150"));
     let fates = [(Fate::FailsLookup, false), (Fate::FailsLookup, true), (Fate::Aborts, false)];
     for (shape, (fate, acks_on_drop)) in pairs(&Shape::ALL, &fates) {
-        let world = with_records(Program { acks_on_drop, ..Program::of(shape) }, 300);
-        world.poison(&["a150"], fate);
-        finish(&world, 1, 300, &["a150"]).await;
+        let world = with_records(Program { acks_on_drop, ..Program::of(shape) }, records);
+        world.poison(&[poison], fate);
+        finish(&world, 1, records, &[poison]).await;
         assert!(world.starts() <= STARTS_PER_RECORD, "{:?}, {fate:?}: {}", world.program, world.starts());
         let reason = "the program ended while it handled the record, in 5 attempts";
-        assert_eq!(lock(&world.state).letters["a150"], reason);
+        assert_eq!(lock(&world.state).letters[poison], reason);
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::Context;
 use futures::{FutureExt, StreamExt, channel::mpsc};
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::steps::{EACH_ONCE, Item, Items, Transactions, index, items, run_for, take_out, tally, to_end};
@@ -15,6 +16,7 @@ use crate::{
     Batch, Delivery, DeliveryStreamExt, HandlerError, KinesisError, TryChunkStreamExt,
     simulation::{
         model::harness::{CapturedLogs, Harness, error, horizon, millis, name, next, range, seconds, works},
+        pipelines::pairs::pairs,
         sinks::database::{during, produce},
     },
     sinks::database::recovery::{DatabaseFailure, FaultKind},
@@ -88,7 +90,7 @@ async fn an_error_that_a_step_leaves_out_holds_the_checkpoint_and_stalls_the_hea
     let script = async {
         harness.until(1_000).await;
         assert_eq!(logs.with("a record stays unsettled").len(), 1);
-        harness.until(600_000).await;
+        harness.until(scaled(330_000, 600_000)).await;
         assert_eq!(*lock(&written), 19);
         assert_eq!(harness.checkpoint("a").await, "after a4");
         let health = stats.snapshot().health().to_string();
@@ -228,28 +230,25 @@ async fn write_chunks(items: Items, settles_by_hand: bool, rows: &Mutex<Vec<Stri
 #[tokio::test(start_paused = true)]
 async fn an_error_behind_a_channel_ends_a_chunk_pipeline_on_a_busy_stream_and_loses_nothing() {
     let rejected: [fn(&Item) -> bool; 2] = [|item| index(item) == 55, |item| index(item) % 10 == 5 && index(item) > 50];
-    for settles_by_hand in [false, true] {
-        for (capacity, is_rejected) in [0, 100_000].into_iter().flat_map(|it| rejected.map(|bad| (it, bad))) {
-            let (harness, rows) = (Harness::new(&["a"]), Mutex::default());
-            let case = format!("by hand: {settles_by_hand}, a channel of {capacity}");
-            harness.kinesis.put("a", 200);
-            let records = harness.instance("me").subscribe(horizon()).await;
-            let closer = records.closer();
-            let good =
-                take_out(through_channel(items(records), capacity), is_rejected, |item| item.reject("malformed"));
-            let service = async {
-                let ended = to_end(write_chunks(good, settles_by_hand, &rows)).await;
-                assert!(matches!(ended, Err(KinesisError::AttemptsSpent { .. })), "{case}: {ended:?}");
-                assert!(harness.millis() < 5_000, "{case}: {} ms", harness.millis());
-                closer.close().await;
-            };
-            tokio::join!(service, produce(&harness, "a", 600, millis(1_000)));
-            assert_eq!(harness.checkpoint("a").await, "after a54", "{case}");
-            assert_eq!(tally(&lock(&rows), &range("a", 0..55)).lost, 0, "{case}");
+    for (settles_by_hand, (capacity, is_rejected)) in pairs(&[false, true], &pairs(&[0, 100_000], &rejected)) {
+        let (harness, rows) = (Harness::new(&["a"]), Mutex::default());
+        let case = format!("by hand: {settles_by_hand}, a channel of {capacity}");
+        harness.kinesis.put("a", 200);
+        let records = harness.instance("me").subscribe(horizon()).await;
+        let closer = records.closer();
+        let good = take_out(through_channel(items(records), capacity), is_rejected, |item| item.reject("malformed"));
+        let service = async {
+            let ended = to_end(write_chunks(good, settles_by_hand, &rows)).await;
+            assert!(matches!(ended, Err(KinesisError::AttemptsSpent { .. })), "{case}: {ended:?}");
+            assert!(harness.millis() < 5_000, "{case}: {} ms", harness.millis());
+            closer.close().await;
+        };
+        tokio::join!(service, produce(&harness, "a", 600, millis(1_000)));
+        assert_eq!(harness.checkpoint("a").await, "after a54", "{case}");
+        assert_eq!(tally(&lock(&rows), &range("a", 0..55)).lost, 0, "{case}");
 
-            let repaired = items(harness.instance("next").subscribe(horizon()).await);
-            run_for(30, write_chunks(repaired, settles_by_hand, &rows)).await;
-            assert_eq!(tally(&lock(&rows), &range("a", 0..800)).lost, 0, "{case}");
-        }
+        let repaired = items(harness.instance("next").subscribe(horizon()).await);
+        run_for(30, write_chunks(repaired, settles_by_hand, &rows)).await;
+        assert_eq!(tally(&lock(&rows), &range("a", 0..800)).lost, 0, "{case}");
     }
 }

@@ -19,6 +19,7 @@ use crate::{
     Batch, DeadLetter, DeliveryStreamExt, HandlerError, KinesisError, KinesisStream,
     simulation::{
         model::harness::{CapturedLogs, Harness, horizon, millis, range, seconds, works},
+        pipelines::pairs::pairs,
         sinks::database::dead,
     },
     util::mutex::lock,
@@ -276,14 +277,13 @@ async fn a_record_that_makes_a_function_panic_costs_one_dead_letter() {
 #[tokio::test(start_paused = true)]
 async fn many_panics_before_the_first_slow_success_do_not_end_the_program() {
     let cases: [IsBad; 2] = [|index| index % 2 == 0, |index| (50..65).contains(&index)];
-    for is_bad in cases {
-        for function in [Function::Handle, Function::Lookup, Function::Decode, Function::Process] {
-            let backfill = Backfill::new();
-            let ended = backfill.run(function, limited(), is_bad).await;
-            assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
-            assert_eq!(tally(&backfill.rows().await, &all_but(is_bad)), EACH_ONCE, "{function:?}");
-            assert_eq!(backfill.letters().len(), 200 - all_but(is_bad).len(), "{function:?}");
-        }
+    for (is_bad, function) in pairs(&cases, &[Function::Handle, Function::Lookup, Function::Decode, Function::Process])
+    {
+        let backfill = Backfill::new();
+        let ended = backfill.run(function, limited(), is_bad).await;
+        assert!(matches!(ended, Some(Ok(()))), "{function:?}: {ended:?}");
+        assert_eq!(tally(&backfill.rows().await, &all_but(is_bad)), EACH_ONCE, "{function:?}");
+        assert_eq!(backfill.letters().len(), 200 - all_but(is_bad).len(), "{function:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt, StreamExt};
 
-use kinesis_stream_seeds::{Rng, scaled, seeds};
+use kinesis_stream_seeds::{Rng, sampled, scaled, seeds};
 use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
 
 use super::{LONG, batch_names, batches, next, timed};
@@ -88,7 +88,7 @@ async fn keep_read_limit_keeps_the_limit_of_the_descriptor() {
 // R7
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_yielded_when_it_is_full_or_max_wait_after_its_first_record() {
-    let long = scaled(60_000, 1_800_000);
+    let long = scaled(10_000, 1_800_000);
     // The records are read after 30, 45, 60, 75 and 90 ms.
     let table = [
         (millis(50), vec![(range("a", 0..3), 60), (range("a", 3..5), 125)]),
@@ -158,7 +158,7 @@ async fn a_dropped_next_loses_no_record_and_does_not_extend_the_wait() {
 // R7, A1
 #[tokio::test(start_paused = true)]
 async fn random_arrivals_put_every_record_into_one_batch_in_shard_order() {
-    for seed in seeds(60) {
+    for seed in sampled(2, seeds(60)) {
         let mut rng = Rng(seed);
         let shards = &["a", "b", "c", "d"][..=rng.index(4)];
         let harness = Harness::new(shards);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep};
 
 use super::{Answer, Table, all_except, backlog, dead_letters, looked_up, sorted, subscribe};
@@ -276,7 +277,7 @@ async fn a_bounded_read_waits_for_each_retry_of_a_part() {
 // B17
 #[tokio::test(start_paused = true)]
 async fn a_row_that_hangs_is_searched_for_only_once() {
-    let harness = backlog(3_000);
+    let harness = backlog(scaled(1_000, 3_000));
     let timeouts = Cell::new(0);
     let table = Table::new(|rows| {
         let hangs = rows.payloads().any(|row| row == "a7");

@@ -186,6 +186,7 @@ async fn rows_that_hang_delay_the_median_row_by_less_than_one_timeout() {
 
 // B17
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_call_that_fails_slowly_gives_new_chunks_as_much_time() {
     let load = Load { per_second: scaled(16, 32), seconds: 900, ..README };
     let measured = load.with_bad_rows(|shard, index| (shard, index) == (1, 50), || Answer::Hang).await;

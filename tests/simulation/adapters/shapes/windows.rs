@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::{Duration, sleep};
 
 use super::modes;
@@ -22,14 +22,15 @@ use crate::{
 // B8
 #[tokio::test(start_paused = true)]
 async fn the_minutes_of_a_backlog_with_a_hot_shard_are_counted_whole() {
+    let minutes = scaled(20, 60);
     for (stream, splits) in sampled(3, modes().into_iter().flat_map(|stream| [(stream.clone(), false), (stream, true)]))
     {
         let (harness, mut expected) = (Harness::new(&["hot", "cold", "idle"]), BTreeMap::new());
-        for minute in 0..60 {
-            if splits && minute == 30 {
+        for minute in 0..minutes {
+            if splits && minute == minutes / 2 {
                 harness.kinesis.split("hot", ["left", "right"]);
             }
-            harness.kinesis.put(if splits && minute >= 30 { "left" } else { "hot" }, 200);
+            harness.kinesis.put(if splits && minute >= minutes / 2 { "left" } else { "hot" }, 200);
             harness.kinesis.put("cold", 2);
             expected.insert(u64::try_from(harness.kinesis.millis()).unwrap() / 60_000, 202);
             sleep(seconds(60)).await;
@@ -42,8 +43,8 @@ async fn the_minutes_of_a_backlog_with_a_hot_shard_are_counted_whole() {
         };
         let stats = subscription.stats_handle();
         during(count_by_minute(subscription, stats, add), sleep(seconds(90))).await;
-        assert_eq!((counts, writes), (expected, 60), "splits: {splits}");
-        assert_eq!(harness.checkpoint("cold").await, "after cold119");
+        assert_eq!((counts, writes), (expected, minutes), "splits: {splits}");
+        assert_eq!(harness.checkpoint("cold").await, format!("after cold{}", 2 * minutes - 1));
     }
 }
 

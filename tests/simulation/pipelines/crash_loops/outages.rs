@@ -37,11 +37,12 @@ async fn a_probe_that_the_program_ignores_does_not_hide_an_outage() {
 // A18, B3
 #[tokio::test(start_paused = true)]
 async fn a_check_whose_first_call_fails_at_each_start_does_not_hide_a_record_that_ends_the_program() {
+    let (records, poison) = scaled((120, "a50"), (300, "a150"));
     for shape in sampled(2, [Shape::Loop, Shape::Handle, Shape::CustomSink]) {
-        let world = with_records(Program::of(shape), 300);
+        let world = with_records(Program::of(shape), records);
         lock(&world.state).cold_checks = 1;
-        world.poison(&["a150"], Fate::Aborts);
-        finish(&world, 1, 300, &["a150"]).await;
+        world.poison(&[poison], Fate::Aborts);
+        finish(&world, 1, records, &[poison]).await;
     }
 }
 
