@@ -7,12 +7,14 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::{metrics, paused, sum};
-use crate::simulation::pipelines::pairs::pairs;
 use crate::{
     CloudWatchMetrics, FailureKind, KinesisBroker, Outgoing,
-    simulation::model::{
-        harness::{Harness, horizon, next, seconds},
-        put_service::{Outcome, PutService},
+    simulation::{
+        model::{
+            harness::{Harness, horizon, next, seconds},
+            put_service::{Outcome, PutService},
+        },
+        pipelines::pairs::pairs,
     },
 };
 

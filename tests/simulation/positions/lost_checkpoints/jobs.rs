@@ -4,7 +4,6 @@ use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Duration, sleep};
 
 use super::expiry::{Expiring, modes};
-use crate::simulation::pipelines::pairs::pairs;
 use crate::{
     DeliveryStreamExt, ErrorClass, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore,
     simulation::{
@@ -12,7 +11,10 @@ use crate::{
             harness::{CapturedLogs, horizon, latest, name, next, reliable, seconds},
             kinesis::OnTrimmed,
         },
-        pipelines::steps::{Transactions, items, to_end},
+        pipelines::{
+            pairs::pairs,
+            steps::{Transactions, items, to_end},
+        },
         positions::exactly_once::sink::Sink,
     },
 };
