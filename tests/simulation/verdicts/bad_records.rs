@@ -80,7 +80,7 @@ async fn that_holds_whenever_a_deploy_comes() {
     let deploys = [(20, 3), (20, 25), (20, 45), (3, 10), (3, 25), (3, 45)];
     for (row, ending) in ENDINGS.into_iter().enumerate() {
         let cases = deploys.into_iter().flat_map(|deploy| [(deploy, false), (deploy, true)]);
-        for ((bad, deploy_at), remembers) in sampled(7, cases.cycle().skip(row).take(12)) {
+        for ((bad, deploy_at), remembers) in sampled(12, cases.cycle().skip(scaled(5 * row, row)).take(12)) {
             let (harness, table) = split_after(bad);
             let stream = || if remembers { table.stream().remember_acks() } else { table.stream() };
             ending.serve(&harness, stream(), &table, deploy_at).await.unwrap();

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, panic::resume_unwind};
 
 use futures::StreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::{Instant, sleep};
 
 use super::{Scenes, Table, letters, with_letters};
@@ -124,13 +125,13 @@ async fn insert_with(
 // B3, Z6
 #[tokio::test(start_paused = true)]
 async fn without_a_check_a_database_outlasts_its_outage_and_gives_a_bad_row_up_at_any_place() {
+    let outage = seconds(scaled(40, 100));
     let mut scenes = Scenes::default();
     for scene @ (kind, bad) in
         [FaultKind::BadRow, FaultKind::Unknown].into_iter().flat_map(|it| [(it, 0), (it, 5), (it, 9)])
     {
         let start = Instant::now();
-        let fault =
-            |row| if start.elapsed() < seconds(100) { Some(FaultKind::Outage) } else { (row == bad).then_some(kind) };
+        let fault = |row| if start.elapsed() < outage { Some(FaultKind::Outage) } else { (row == bad).then_some(kind) };
         let (result, rows, letters) = insert_with(with_letters(), fault).await;
         scenes.expect(scene, &(result.is_ok(), rows, letters), &(true, 9, [format!("a{bad}")].into()));
     }
@@ -148,8 +149,8 @@ async fn an_unknown_fault_of_every_row_is_an_outage_unless_a_check_passes() {
     assert!(result.unwrap_err().to_string().contains("no record has succeeded"));
     assert_eq!((rows, letters.len()), (0, 10));
 
-    let (start, stream) = (Instant::now(), Table::new().down_during(0, 300).stream());
-    let fault = |_| (start.elapsed() < seconds(300)).then_some(FaultKind::Unknown);
+    let (start, stream) = (Instant::now(), Table::new().down_during(0, scaled(140, 300)).stream());
+    let fault = |_| (start.elapsed() < seconds(scaled(140, 300))).then_some(FaultKind::Unknown);
     let (result, rows, letters) = insert_with(stream, fault).await;
     assert_eq!((result.is_ok(), rows, letters.len()), (true, 10, 0), "{result:?}");
 }

@@ -100,24 +100,26 @@ async fn during_an_outage_the_check_runs_once_a_second_and_one_call_at_a_time() 
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_check_that_hangs_or_panics_has_failed() {
+    let (records, end): (usize, u64) = scaled((50, 50), (90, 90));
     let mut scenes = Scenes::default();
     for scene @ (ending, hangs) in pairs(&UNORDERED, &[false, true]) {
         let (harness, table) = (Harness::new(&["a"]), Table::new().refusing(|record| record == "a3"));
         let start = Instant::now();
         let check = move || async move {
             match start.elapsed().as_secs() {
-                ..90 if hangs => pending().await,
-                ..90 => resume_unwind(Box::new("a bug in the check")),
+                time if time < end && hangs => pending().await,
+                time if time < end => resume_unwind(Box::new("a bug in the check")),
                 _ => anyhow::Ok(()),
             }
         };
         let watch = async {
-            trickle(&harness, 90, seconds(1)).await;
+            trickle(&harness, records, seconds(1)).await;
             letters(&harness)
         };
-        let (result, early) = join(ending.serve(&harness, with_letters().sink_check(check), &table, 150), watch).await;
+        let (result, early) =
+            join(ending.serve(&harness, with_letters().sink_check(check), &table, end + 60), watch).await;
         result.unwrap();
-        scenes.expect(scene, &(early, letters(&harness), table.len()), &(0, 1, 89));
+        scenes.expect(scene, &(early, letters(&harness), table.len()), &(0, 1, records - 1));
     }
     scenes.assert_all_right();
 }
@@ -127,26 +129,27 @@ async fn a_check_that_hangs_or_panics_has_failed() {
 async fn the_error_of_the_check_is_reported_as_the_cause_of_the_outage() {
     let logs = CapturedLogs::new();
     for ending in UNORDERED {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, 200));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(0, scaled(80, 200)));
         let earlier = logs.with("the check has failed").len();
         put_with_keys(&harness, 20, 20);
-        let records = harness.instance("me").subscribe(table.stream()).await;
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        let records = harness.instance("me").subscribe(stream).await;
         let stats = records.stats_handle();
         let watch = async {
-            for time in [10_000, 190_000] {
+            for time in [10_000, scaled(70_000, 190_000)] {
                 harness.until(time).await;
                 let failure = stats.snapshot().sink_failure.unwrap();
                 assert!(failure.is_paused && failure.reason.contains(CHECK_ERROR), "{ending:?}: {failure}");
             }
             let health = stats.snapshot().health().to_string();
             assert!(health.contains(CHECK_ERROR), "{ending:?}: {health}");
-            harness.until(206_000).await;
+            harness.until(scaled(86_000, 206_000)).await;
             assert_eq!((stats.snapshot().sink_failure, table.len()), (None, 20), "{ending:?}");
         };
         during(ending.run(records, &table), watch).await;
         let warnings = logs.with("the check has failed").split_off(earlier);
         // The first warning, and a summary every 30 s.
-        assert!((1..=8).contains(&warnings.len()), "{ending:?}: {warnings:?}");
+        assert!((1..=scaled(4, 8)).contains(&warnings.len()), "{ending:?}: {warnings:?}");
         assert!(warnings.iter().all(|line| line.contains(CHECK_ERROR)), "{ending:?}: {warnings:?}");
     }
 }

@@ -49,20 +49,21 @@ async fn run_in_order((ending, resequences): (Ending, bool), harness: &Harness, 
 // B3
 #[tokio::test(start_paused = true)]
 async fn records_that_succeed_without_the_sink_do_not_hide_its_outage() {
+    let (records, end): (usize, u64) = scaled((200, 55), (432, 125));
     let mut scenes = Scenes::default();
     let endings = scaled(&UNORDERED[..], &ENDINGS[..]);
     for scene @ (ending, habit) in pairs(endings, &[Habit::Ignores, Habit::Caches]) {
-        let (harness, table) = (Harness::new(&["a"]), Table::new().with(habit).down_during(5, 125));
+        let (harness, table) = (Harness::new(&["a"]), Table::new().with(habit).down_during(5, end));
         let produce = async {
-            for at in 0..432 {
+            for at in 0..records {
                 let key = if at % 2 == 0 { at } else { 0 };
                 harness.kinesis.put_keyed("a", &key.to_string(), "quake".into());
                 sleep(millis(300)).await;
             }
         };
-        join(ending.serve(&harness, table.stream(), &table, 160), produce).await.0.unwrap();
-        let written = (0..432).step_by(2).filter(|at| table.has(&format!("a{at}"))).count();
-        scenes.expect(scene, &(written, letters(&harness)), &(216, 0));
+        join(ending.serve(&harness, table.stream(), &table, end + 35), produce).await.0.unwrap();
+        let written = (0..records).step_by(2).filter(|at| table.has(&format!("a{at}"))).count();
+        scenes.expect(scene, &(written, letters(&harness)), &(records / 2, 0));
     }
     scenes.assert_all_right();
 }
@@ -72,10 +73,12 @@ async fn records_that_succeed_without_the_sink_do_not_hide_its_outage() {
 async fn a_job_that_skips_repeats_outlasts_an_outage() {
     let mut scenes = Scenes::default();
     for &ending in scaled(&UNORDERED[..], &ENDINGS[..]) {
-        let table = Table::new().with(Habit::SkipsRepeats).down(|time| (millis(15)..seconds(180)).contains(&time));
+        let table =
+            Table::new().with(Habit::SkipsRepeats).down(|time| (millis(15)..seconds(scaled(50, 180))).contains(&time));
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 600, 50);
-        let result = ending.serve(&harness, table.stream().stop_at_tip(), &table, 900).await;
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        let result = ending.serve(&harness, stream.stop_at_tip(), &table, 900).await;
         scenes.expect(ending, &(result.is_ok(), table.len(), letters(&harness)), &(true, 600, 0));
     }
     scenes.assert_all_right();
@@ -173,15 +176,19 @@ async fn a_primary_key_that_refuses_the_repeats_after_a_kill_does_not_stop_the_s
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_flaps_makes_no_dead_letter() {
+    let (records, end): (usize, u64) = scaled((130, 65), (300, 150));
     let mut scenes = Scenes::default();
     // The milliseconds for which the sink is down, and then up.
     let phases = [(1_300, 700), (2_000, 2_000), (3_000, 500), (5_000, 2_000), (7_000, 1_000), (12_000, 3_000)];
     for scene @ (ending, (down, up)) in sampled(5, UNORDERED.into_iter().flat_map(|it| phases.map(|phase| (it, phase))))
     {
         let harness = Harness::new(&["a"]);
-        let table = Table::new().down(move |time| time < seconds(150) && time.as_millis() % (down + up) < down);
-        join(ending.serve(&harness, table.stream(), &table, 180), trickle(&harness, 300, millis(450))).await.0.unwrap();
-        scenes.expect(scene, &(table.len(), letters(&harness)), &(300, 0));
+        let table = Table::new().down(move |time| time < seconds(end) && time.as_millis() % (down + up) < down);
+        join(ending.serve(&harness, table.stream(), &table, end + 30), trickle(&harness, records, millis(450)))
+            .await
+            .0
+            .unwrap();
+        scenes.expect(scene, &(table.len(), letters(&harness)), &(records, 0));
     }
     scenes.assert_all_right();
 }

@@ -19,12 +19,14 @@ async fn a_job_whose_sink_stays_down_fails_at_its_deadline_and_leaves_its_record
     for (ending, (records, down_from)) in pairs(&ENDINGS, &[(300, 0), (3, 0), (300, 15)]) {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, records, 20);
-        let table = Table::new().down(move |time| (millis(down_from)..seconds(200)).contains(&time));
-        let failed = ending.serve(&harness, table.stream().stop_at_tip().deadline(seconds(150)), &table, 3_600).await;
+        let table = Table::new().down(move |time| (millis(down_from)..seconds(scaled(80, 200))).contains(&time));
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        let failed =
+            ending.serve(&harness, stream.stop_at_tip().deadline(seconds(scaled(40, 150))), &table, 3_600).await;
         let scene = (ending, records, down_from, harness.millis());
         assert!(matches!(failed, Err(KinesisError::Incomplete { .. })), "{failed:?}, {scene:?}");
-        assert!((150_000..190_000).contains(&harness.millis()), "{scene:?}");
-        harness.until(200_000).await;
+        assert!(scaled(40_000..80_000, 150_000..190_000).contains(&harness.millis()), "{scene:?}");
+        harness.until(scaled(80_000, 200_000)).await;
         ending.serve(&harness, table.stream().stop_at_tip(), &table, 3_600).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records, 0), "{scene:?}");
     }
@@ -46,7 +48,7 @@ async fn a_job_outlasts_an_outage_that_is_longer_than_its_patience() {
 #[tokio::test(start_paused = true)]
 async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
     // The outage lasts for longer than the patience after the split.
-    let end: u64 = scaled(175, 905);
+    let end: u64 = scaled(75, 905);
     for ending in ENDINGS {
         let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, end));
         let produce = async {
@@ -57,7 +59,8 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
             harness.kinesis.split("a", ["b", "c"]);
             harness.kinesis.put("b", 10);
         };
-        join(ending.serve_all(&harness, table.stream(), &table, end + 55, 321), produce).await.0.unwrap();
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        join(ending.serve_all(&harness, stream, &table, end + 55, 321), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (321, 0, 0), "{ending:?}");
     }
 }
@@ -66,8 +69,10 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
 #[tokio::test(start_paused = true)]
 async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
     // The small size still outlasts the patience, and its long pause outlasts the five attempts.
-    let (outage, long, short): (u64, u64, u64) = scaled((180, 20, 2), (1_800, 200, 20));
-    let scenes = ENDINGS.map(|ending| (ending, 9, long)).into_iter().chain(ORDERED.map(|ending| (ending, 90, short)));
+    let (outage, long, short): (u64, u64, u64) = scaled((60, 20, 2), (1_800, 200, 20));
+    let (few, many): (usize, usize) = scaled((3, 30), (9, 90));
+    let scenes =
+        ENDINGS.map(|ending| (ending, few, long)).into_iter().chain(ORDERED.map(|ending| (ending, many, short)));
     for (ending, records, pause) in scenes {
         let (harness, table) = (Harness::new(&["a"]), Table::new().down_during(5, outage + 5));
         let produce = async {
@@ -76,7 +81,8 @@ async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
                 sleep(seconds(pause)).await;
             }
         };
-        join(ending.serve_all(&harness, table.stream(), &table, outage + 100, records + 1), produce).await.0.unwrap();
+        let stream = scaled(table.stream().patience(seconds(20)), table.stream());
+        join(ending.serve_all(&harness, stream, &table, outage + 100, records + 1), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records + 1, 0), "{ending:?}, {records}");
     }
 }
@@ -84,6 +90,7 @@ async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
 // B3
 #[tokio::test(start_paused = true)]
 async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
+    let (records, outage): (usize, u64) = scaled((150, 35), (300, 60));
     let mut lost = Vec::new();
     // The milliseconds of each phase, the seconds of flapping, and the milliseconds between two records.
     let scenes: [(u128, u64, u64); 6] =
@@ -92,16 +99,16 @@ async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
         let harness = Harness::new(&["a"]);
         let table = Table::new().down(move |time| {
             let is_down_phase = (time.as_millis() / phase).is_multiple_of(2);
-            if time < seconds(flaps_for) { is_down_phase } else { time < seconds(flaps_for + 60) }
+            if time < seconds(flaps_for) { is_down_phase } else { time < seconds(flaps_for + outage) }
         });
         let produce = async {
-            for at in 0..300 {
+            for at in 0..records {
                 harness.kinesis.put_keyed("a", &at.to_string(), "quake".into());
                 sleep(millis(pause)).await;
             }
         };
-        join(ending.serve_all(&harness, table.stream(), &table, 200, 300), produce).await.0.unwrap();
-        lost.extend((table.len() < 300).then(|| (ending, scene, letters(&harness), table.len())));
+        join(ending.serve_all(&harness, table.stream(), &table, 200, records), produce).await.0.unwrap();
+        lost.extend((table.len() < records).then(|| (ending, scene, letters(&harness), table.len())));
     }
     assert_eq!(lost, []);
 }
