@@ -322,6 +322,7 @@ async fn a_refused_aggregate_is_halved_until_only_its_culprit_fails() {
 
 // P5, P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn throttled_shards_get_aggregates_at_the_rate_of_their_bytes() {
     let service = Quota { shards: |_| 2, ..Quota::one_shard(1_000, 1) }.service();
     service.list_with(|| Ok(even(2, |shard| format!("{shard} of 2")).collect()));

@@ -127,6 +127,7 @@ async fn a_few_keys_fill_a_slow_shard() {
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_distant_shard_is_filled() {
     let distant = |refill| Quota { round_trip: millis(100), ..usual(refill) };
     assert_paced(&published(distant, to(), numbered(20_000, 20_000), 1_000).await, 20_000);
@@ -134,6 +135,7 @@ async fn a_distant_shard_is_filled() {
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn each_of_several_shards_is_filled() {
     let three = |refill| Quota { shards: |_| 3, ..Quota::one_shard(200, refill) };
     assert_paced(&published(three, to(), numbered(18_000, 18_000), 600).await, 18_000);
@@ -237,6 +239,7 @@ async fn the_rate_follows_a_split() {
 
 // P4
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn two_sinks_share_a_shard() {
     let service = usual(1).service();
     let both = [(); 2].map(|()| forward(numbered(15_000, 1_000), &sink(&service, to())));

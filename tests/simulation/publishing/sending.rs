@@ -1,6 +1,7 @@
 //! Requests, results and the order of keys (P3).
 
 use futures::{pin_mut, poll};
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use super::{records, result_texts, send, sink, to};
@@ -150,10 +151,12 @@ async fn aggregation_packs_the_waiting_records_of_a_key() {
 // P3: one record of a key is under way at a time, so the last one waits for longer than the delivery timeout.
 #[tokio::test(start_paused = true)]
 async fn a_long_queue_of_one_key_is_stored_as_long_as_the_service_answers() {
+    // The small size has a quarter of the records, and a quarter of the time for each.
+    let (count, target): (usize, _) = scaled((1_750, to().delivery_timeout(seconds(30))), (7_000, to()));
     let put_service = PutService::kind();
-    let results = put_service.publisher().1.publish_all("s", records(&"a".repeat(7_000))).await;
-    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 7_000);
-    assert_eq!(put_service.millis(), 7_000 * ROUND_TRIP.as_millis());
+    let results = put_service.publisher().1.publish_all(target, records(&"a".repeat(count))).await;
+    assert_eq!(results.iter().filter(|result| result.is_ok()).count(), count);
+    assert_eq!(put_service.millis(), count as u128 * ROUND_TRIP.as_millis());
 }
 
 // P2

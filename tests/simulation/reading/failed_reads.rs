@@ -1,6 +1,7 @@
 //! Failed reads (R10).
 
 use futures::StreamExt;
+use kinesis_stream_seeds::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -305,13 +306,14 @@ async fn a_failing_reader_gives_up_when_another_instance_comes_into_sight() {
 // R10
 #[tokio::test(start_paused = true)]
 async fn other_shards_continue_while_one_fails() {
+    let rounds = scaled(2, 3);
     let harness = Harness::new(&["a", "b"]);
     harness.kinesis.put("b", 3);
     let me = harness.instance("me");
     me.service.fail(Rule::on(ServiceOp::GetRecords).of("a").always(), FailureKind::Other);
     let mut subscription = me.subscribe(horizon()).await;
     let (mut records, mut gave_up) = (0, 0);
-    while gave_up < 3 {
+    while gave_up < rounds {
         match item(&mut subscription).await.unwrap() {
             Ok(delivery) => {
                 records += 1;
@@ -324,7 +326,7 @@ async fn other_shards_continue_while_one_fails() {
             Err(_) => {}
         }
     }
-    assert_eq!(records, 5);
+    assert_eq!(records, 2 + rounds);
 }
 
 // R10

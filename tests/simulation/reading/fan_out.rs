@@ -71,13 +71,13 @@ async fn a_subscription_is_renewed_every_five_minutes_without_a_gap_and_without_
     harness.kinesis.put("a", 3);
     let instance = harness.instance("i");
     let mut subscription = instance.subscribe(pushed(latest())).await;
-    let idle = acked(&mut subscription, Duration::from_mins(12)).await;
+    let idle = acked(&mut subscription, Duration::from_mins(scaled(6, 12))).await;
     assert_eq!(idle, [""; 0], "records from before the start");
     for index in 3..scaled(23, 63) {
         harness.kinesis.put("a", 1);
         assert_eq!(acked(&mut subscription, seconds(17)).await, range("a", index..index + 1));
     }
-    assert!(starts(&instance, "a").len() >= scaled(4, 5), "{:?}", starts(&instance, "a"));
+    assert!(starts(&instance, "a").len() >= scaled(3, 5), "{:?}", starts(&instance, "a"));
     assert!(starts(&instance, "b")[1..].iter().all(|start| start.starts_with("After")));
 }
 

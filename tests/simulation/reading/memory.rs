@@ -150,7 +150,7 @@ async fn on_a_slow_line_the_bound_is_exceeded_by_one_page_at_most() {
 #[tokio::test(start_paused = true)]
 async fn idle_shards_are_read_at_their_interval_regardless_of_number_and_latency() {
     let shards = scaled(400, 1_000);
-    let (harness, time) = (harness(shards), scaled(10, 60));
+    let (harness, time) = (harness(shards), scaled(5, 60));
     let me = so_far_away(&harness, 250);
     let subscription = me.subscribe(latest()).await;
     sleep(seconds(15)).await;

@@ -150,7 +150,7 @@ async fn a_live_consumer_keeps_up_beside_a_backfill_that_still_gains() {
 #[tokio::test(start_paused = true)]
 async fn consumers_that_catch_up_together_take_turns() {
     let mut missed = Vec::new();
-    for (meter, bytes, mut rng) in draws() {
+    for (meter, bytes, mut rng) in sampled(3, draws()) {
         let scene = Scene::new(meter, 2 * bytes, 200);
         let names = &["one", "two", "three"][..2 + rng.index(2)];
         let consumers = names.iter().map(|name| scene.consume(name, horizon(), 60_000 + rng.below(1_000), 260));

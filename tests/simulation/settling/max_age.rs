@@ -130,21 +130,23 @@ async fn a_record_that_became_too_old_in_its_page_is_not_delivered() {
 // A8, A7
 #[tokio::test(start_paused = true)]
 async fn a_record_that_becomes_too_old_before_its_redelivery_is_not_delivered_again() {
+    let limit = scaled(seconds(60), LIMIT);
     for (stream, expected) in sampled(
         2,
         [
             (skipping(), (vec![], [1, 0, 0, 0, 0])),
             (
                 with_dead_letters(),
-                (vec!["a0#1: older than 300s; the reason before: busy, false".into()], [1, 1, 1, 0, 0]),
+                (vec![format!("a0#1: older than {limit:?}; the reason before: busy, false")], [1, 1, 1, 0, 0]),
             ),
         ],
     ) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
-        let mut subscription = harness.instance("me").subscribe(stream.retry_backoff(LIMIT * 2..=LIMIT * 2)).await;
+        let mut subscription =
+            harness.instance("me").subscribe(stream.max_age(limit).retry_backoff(limit * 2..=limit * 2)).await;
         next(&mut subscription).await.nack_because("busy");
-        assert!(timeout(LIMIT * scaled(3, 4), subscription.next()).await.is_err());
+        assert!(timeout(limit * scaled(3, 4), subscription.next()).await.is_err());
         assert_eq!((letters(&harness), counts(&subscription)), expected);
         assert_eq!(harness.checkpoint("a").await, "after a0");
     }
@@ -153,9 +155,10 @@ async fn a_record_that_becomes_too_old_before_its_redelivery_is_not_delivered_ag
 // A8, A7
 #[tokio::test(start_paused = true)]
 async fn the_key_of_a_record_that_becomes_too_old_goes_on() {
+    let limit = scaled(seconds(60), LIMIT);
     let harness = Harness::new(&["a"]);
     harness.kinesis.put_keys("a", "xx");
-    let stream = skipping().retry_backoff(LIMIT * 2..=LIMIT * 2);
+    let stream = skipping().max_age(limit).retry_backoff(limit * 2..=limit * 2);
     let mut work = harness.instance("me").subscribe(stream).await.buffer_by_key(2, async |delivery| {
         let what = format!("{} at {}", name(&delivery), harness.millis() / 1_000);
         if name(&delivery) == "a0" {
@@ -165,21 +168,22 @@ async fn the_key_of_a_record_that_becomes_too_old_goes_on() {
         }
         Ok(what)
     });
-    let (mut done, rest) = (Vec::<String>::new(), scaled(seconds(30), LIMIT * 4));
-    while let Ok(Some(result)) = timeout(if done.len() < 2 { LIMIT * 4 } else { rest }, work.next()).await {
+    let (mut done, rest) = (Vec::<String>::new(), scaled(seconds(30), limit * 4));
+    while let Ok(Some(result)) = timeout(if done.len() < 2 { limit * 4 } else { rest }, work.next()).await {
         done.extend(result.ok());
     }
-    assert_eq!(done, ["a0 at 0", "a1 at 600"]);
+    assert_eq!(done, ["a0 at 0", scaled("a1 at 120", "a1 at 600")]);
     assert_eq!(harness.checkpoint("a").await, "after a1");
 }
 
 // A8, A7, A14, B13
 #[tokio::test(start_paused = true)]
 async fn a_record_that_becomes_too_old_in_an_overloaded_map_retrying_has_its_failures_as_attempts() {
+    let limit = scaled(seconds(60), LIMIT);
     for (nacks, failures) in sampled(2, [(0, 0), (0, 1), (0, 4), (2, 0), (2, 2)]) {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 1);
-        let mut subscription = harness.instance("me").subscribe(with_dead_letters()).await;
+        let mut subscription = harness.instance("me").subscribe(with_dead_letters().max_age(limit)).await;
         for _ in 0..nacks {
             next(&mut subscription).await.nack();
         }
@@ -191,9 +195,9 @@ async fn a_record_that_becomes_too_old_in_an_overloaded_map_retrying_has_its_fai
             Err(HandlerError::overloaded("429").into())
         };
         let mut looked_up = subscription.map_retrying(1, look_up);
-        assert!(timeout(LIMIT + seconds(70), looked_up.next()).await.is_err());
+        assert!(timeout(limit + seconds(70), looked_up.next()).await.is_err());
         assert!(calls.get() > failures + 1);
-        let letter = format!("a0#{}: older than 300s; the reason before: 429, false", nacks + failures);
+        let letter = format!("a0#{}: older than {limit:?}; the reason before: 429, false", nacks + failures);
         assert_eq!((letters(&harness), &*harness.checkpoint("a").await), (vec![letter], "after a0"));
     }
 }

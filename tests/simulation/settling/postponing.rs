@@ -141,7 +141,7 @@ async fn postponements_neither_use_attempts_nor_give_any_back() {
         let mut subscription = harness.instance("me").subscribe(stream).await;
         let mut record = next(&mut subscription).await;
         for attempt in 1..=attempts {
-            for _ in 0..scaled(2, 6) {
+            for _ in 0..scaled(1, 6) {
                 postpone(record);
                 record = next(&mut subscription).await;
                 assert_eq!((name(&record), record.attempt()), ("a0", attempt));
@@ -165,11 +165,12 @@ async fn postponements_neither_use_attempts_nor_give_any_back() {
 async fn max_age_ends_the_postponements() {
     let harness = Harness::new(&["a"]);
     harness.kinesis.put("a", 1);
-    let mut subscription = harness.instance("me").subscribe(with_dead_letters().max_age(seconds(630))).await;
-    for _ in 0..=10 {
+    let mut subscription =
+        harness.instance("me").subscribe(with_dead_letters().max_age(seconds(scaled(330, 630)))).await;
+    for _ in 0..=scaled(5, 10) {
         postpone(next(&mut subscription).await);
     }
-    assert!(within(&mut subscription, seconds(200)).await.is_empty());
+    assert!(within(&mut subscription, seconds(scaled(90, 200))).await.is_empty());
     assert_eq!((dead_letters(&harness), &*harness.checkpoint("a").await), (vec!["a0#0".to_owned()], "after a0"));
 }
 

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use kinesis_stream_seeds::sampled;
 use tokio::time::sleep;
 
 use super::database::{Shape, cases};
@@ -14,8 +15,9 @@ use crate::{
 // B6
 #[tokio::test(start_paused = true)]
 async fn the_last_chunk_is_retried() {
-    for (_, stream) in cases(&[Shape::Chunks]) {
-        for (timeout, write, at_once) in [(50, 0, 1), (600_000, 0, 1), (50, 30_000, 1), (600_000, 2_000, 4)] {
+    let writers: [(u64, u64, usize); 4] = [(50, 0, 1), (600_000, 0, 1), (50, 30_000, 1), (600_000, 2_000, 4)];
+    for (row, (_, stream)) in cases(&[Shape::Chunks]).enumerate() {
+        for (timeout, write, at_once) in sampled(2, writers.into_iter().cycle().skip(row).take(4)) {
             let harness = Harness::new(&["a"]);
             harness.kinesis.put("a", 950);
             let subscription = harness.instance("me").subscribe(stream.clone().stop_at_tip()).await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{TryStreamExt, future::join};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 
 use super::database::{Database, Shape, cases, dead, during, produce};
 use crate::{
@@ -16,6 +16,10 @@ use crate::{
 
 fn limited(stream: KinesisStream) -> KinesisStream {
     stream.max_attempts(5).dead_letter("dead").sink_check(works)
+}
+
+fn records_of_outage() -> usize {
+    scaled(900, 1_800)
 }
 
 /// Twenty records a second for 90 s, into a database that is down for 60 s of them. Returns the health near its return.
@@ -32,7 +36,7 @@ async fn outage(shape: Shape, stream: KinesisStream, declares: bool) -> (Harness
         assert!(stats.snapshot().health().is_ok());
         health
     };
-    let script = join(watch, produce(&harness, "a", 1_800, millis(500)));
+    let script = join(watch, produce(&harness, "a", records_of_outage(), millis(scaled(1_000, 500))));
     let (health, ()) = during(database.fill(&harness, subscription, shape, 500), script).await;
     // The tasks end before the captured logs, whose spans they hold.
     harness.until(101_000).await;
@@ -43,10 +47,10 @@ async fn outage(shape: Shape, stream: KinesisStream, declares: bool) -> (Harness
 fn assert_survived(harness: &Harness, database: &Database, shape: Shape) {
     let log = database.log();
     assert_eq!(dead(harness).len(), 0);
-    log.assert_each_once(1_800);
+    log.assert_each_once(records_of_outage());
     assert!(log.rows.iter().any(|row| (70_000..80_000).contains(&row.at)), "writing resumes within 10 s");
     if let Shape::ByShard | Shape::InOrder = shape {
-        assert_eq!(log.names(), range("a", 0..1_800));
+        assert_eq!(log.names(), range("a", 0..records_of_outage()));
     }
 }
 
@@ -239,9 +243,9 @@ async fn no_summary_says_that_delivery_is_paused_after_it_has_resumed() {
         let harness = Harness::new(&["a"]);
         let database = Database { down: 1_000..55_000, declares, ..Database::taking(5) };
         let subscription = harness.instance("me").subscribe(horizon()).await;
-        let traffic = produce(&harness, "a", 1_500, seconds(1));
+        let traffic = produce(&harness, "a", scaled(1_050, 1_500), seconds(1));
         during(database.fill(&harness, subscription, Shape::Concurrent, 1), traffic).await;
-        harness.until(151_000).await;
+        harness.until(scaled(106_000, 151_000)).await;
         let lines = logs.with("the sink is ");
         assert!(lines.iter().any(|line| line.contains(" more)")), "{lines:?}");
         assert!(lines.last().unwrap().contains("available again"), "{lines:?}");

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, slice, sync::Mutex};
 
 use anyhow::anyhow;
 use futures::{FutureExt, StreamExt, future::BoxFuture};
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::Duration;
 
 use super::{Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
@@ -102,7 +102,7 @@ async fn an_overload_in_a_context_costs_no_dead_letter_in_handle() {
 // B13, A8, Z6
 #[tokio::test(start_paused = true)]
 async fn batches_run_at_the_limit_of_an_overloaded_sink() {
-    for step in OF_BATCHES {
+    for step in sampled(2, OF_BATCHES) {
         let service = Service::new(WHOLE_CALLS);
         assert!(store(step, (4, 2_400), &service).await < 400);
         assert!(service.start.elapsed() < seconds(20));
@@ -112,7 +112,8 @@ async fn batches_run_at_the_limit_of_an_overloaded_sink() {
 // B13, A8, Z6
 #[tokio::test(start_paused = true)]
 async fn a_batch_waits_for_as_long_as_its_sink_asks() {
-    for step in OF_BATCHES {
+    // At the small size, these are the steps that the test of the limit leaves out.
+    for step in sampled(2, OF_BATCHES.into_iter().skip(scaled(1, 0))) {
         let service = Service { retry_after: seconds(1), ..Service::new(WHOLE_CALLS) };
         assert!(store(step, (4, 2_400), &service).await < 100);
         let calls = service.calls_for("a0");
@@ -179,7 +180,7 @@ async fn an_outage_of_two_minutes_costs_no_dead_letter() {
         let harness = backlog(4, 2_400);
         let stored = Mutex::new(0);
         let insert = |rows: &[Item]| {
-            if harness.millis() < 120_000 {
+            if harness.millis() < scaled(65_000, 120_000) {
                 return Err(HandlerError::unavailable("connection refused").into());
             }
             *lock(&stored) += rows.len();

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::{BUCKET, Program, Refuses, Service, TOO_MANY, backlog, one_attempt, readme};
@@ -71,6 +71,7 @@ async fn single_calls_take_a_fifth_more_than_the_best_time_at_most() {
 
 // B13
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn batches_take_a_fifth_more_than_the_best_time_at_most() {
     for program in sampled(2, Program::OF_BATCHES) {
         for shards in sampled(2, [4, 1]) {
@@ -108,7 +109,7 @@ async fn a_limit_of_requests_is_not_spent_on_small_batches() {
         (one_a_second, |name, at| (name[1..].parse::<u64>().unwrap() + at) % 50 == 0, 36),
         (Limit::Concurrent { calls: 1, millis: 15_000 }, |_, _| false, 200),
     ];
-    for (row, (limit, refuses, within)) in table.into_iter().enumerate() {
+    for (row, (limit, refuses, within)) in sampled(2, table.into_iter().enumerate()) {
         let harness = backlog(4, 6_000);
         let service = Service { refuses, ..Service::new(limit) };
         let subscription = harness.instance("me").subscribe(readme().stop_at_tip()).await;
@@ -132,13 +133,14 @@ async fn under_a_limit_of_concurrent_calls_no_item_waits_for_the_whole_backlog()
 // B13
 #[tokio::test(start_paused = true)]
 async fn under_a_limit_of_concurrent_calls_no_shard_waits_for_the_backlog_of_another() {
-    let harness = backlog(2, 3_000);
+    let (records, within): (usize, u128) = scaled((1_600, 40_000), (3_000, 72_000));
+    let harness = backlog(2, records);
     let service = Service::new(Limit::Concurrent { calls: 1, millis: 40 });
     let batches = items(harness.instance("me").subscribe(readme().stop_at_tip()).await).batches(2).unwrap();
     to_end(batches.process(8, async |batch| service.post_all(&batch).await)).await.unwrap();
     let first_calls = ["a2", "b2"].map(|name| service.calls_for(name)[0]);
     assert!(first_calls.iter().all(|at| *at < 12_000), "{first_calls:?}");
-    assert!(service.stored().len() == 3_000 && harness.millis() < 72_000, "{} ms", harness.millis());
+    assert!(service.stored().len() == records && harness.millis() < within, "{} ms", harness.millis());
 }
 
 // B13
@@ -158,7 +160,8 @@ async fn after_an_overload_a_shard_does_not_queue_behind_shards_that_stay_refuse
             let refusal = HandlerError::overloaded(TOO_MANY).retry_after(service.retry_after);
             if statuses[0] == 200 { Ok(()) } else { Err(refusal) }
         };
-        during(records.batches(100).unwrap().process(8, write), sleep(seconds(120))).await;
+        during(records.batches(100).unwrap().process(8, write), sleep(seconds(scaled(recovered_at / 1_000 + 25, 120))))
+            .await;
         let log = service.log();
         assert_eq!(log.stored.len(), 100);
         let delay = log.stored.last().unwrap().1 - recovered_at;

@@ -56,8 +56,8 @@ async fn while_calls_succeed_the_consumer_is_behind_and_the_log_has_only_a_summa
 #[tokio::test(start_paused = true)]
 async fn a_record_that_is_refused_for_minutes_is_a_stall_with_its_reason() {
     let cases: [(Refuses, _); 2] = [(|_, _| true, 120..123), (|name, _| name == "a3", 120..240)];
-    for program in sampled(3, Program::ALL) {
-        for (refuses, expected) in cases.clone() {
+    for (row, program) in sampled(3, Program::ALL).enumerate() {
+        for (refuses, expected) in sampled(2, cases.iter().cycle().skip(row).take(2).cloned()) {
             let logs = CapturedLogs::new();
             let service = Service { refuses, ..Service::new(Limit::Items { per_second: 20, burst: 20 }) };
             let subscription = backlog(2, 400).instance("me").subscribe(readme()).await;

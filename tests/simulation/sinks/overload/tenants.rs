@@ -24,7 +24,8 @@ use crate::{
 
 #[tokio::test(start_paused = true)]
 async fn batches_within_the_burst_of_a_tenant_get_through_and_delay_no_other_tenant() {
-    let harness = backlog(1, 4_000);
+    let (records, within): (usize, u128) = scaled((2_400, 20_000), (4_000, 30_000));
+    let harness = backlog(1, records);
     let service = Service::new(Limit::WholeCalls { per_second: 100, burst: 100 });
     let others_done_at = Mutex::new(0);
     let is_limited = |item: &Item| index(item).is_multiple_of(2);
@@ -40,8 +41,8 @@ async fn batches_within_the_burst_of_a_tenant_get_through_and_delay_no_other_ten
         anyhow::Ok(BatchFailures::none())
     });
     to_end(written).await.unwrap();
-    assert!(harness.millis() < 30_000, "{} ms", harness.millis());
-    assert_eq!(service.stored().len(), 2_000);
+    assert!(harness.millis() < within, "{} ms", harness.millis());
+    assert_eq!(service.stored().len(), records / 2);
     assert!(*lock(&others_done_at) < 2_000);
 }
 

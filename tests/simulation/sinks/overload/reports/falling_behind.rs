@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::future::join;
-use kinesis_stream_seeds::sampled;
+use kinesis_stream_seeds::{sampled, scaled};
 use tokio::time::sleep;
 
 use super::super::{Program, Refuses, Service, TOO_MANY, readme};
@@ -65,10 +65,11 @@ async fn subscribe(harness: &Harness) -> (Items, StatsHandle) {
 
 /// Runs a pipeline whose sink takes 10 of the 16 records a second. Its lag stays far below 5 minutes.
 async fn assert_reported(harness: &Harness, stats: &StatsHandle, pipeline: impl Future) {
+    let time: u64 = scaled(320, 400);
     let logs = CapturedLogs::new();
-    let (behind, ()) = during(pipeline, join(behind_at(stats, 400), produce(harness, 16, 400))).await;
+    let (behind, ()) = during(pipeline, join(behind_at(stats, time), produce(harness, 16, time))).await;
     let behind = unbroken(&behind);
-    assert!((240..=302).contains(&behind.start) && behind.end == 400, "{behind:?}");
+    assert!((240..=302).contains(&behind.start) && behind.end == time, "{behind:?}");
     let lines = logs.with(WARNING);
     let words = ["WARN", "the sink is overloaded", "Raise the limit", "lag=", TOO_MANY];
     assert!(lines.len() == 1 && words.iter().all(|word| lines[0].contains(word)), "{lines:?}");
@@ -153,6 +154,7 @@ async fn a_refused_step_that_catches_up_or_holds_level_is_not_reported() {
 // B13
 #[tokio::test(start_paused = true)]
 async fn a_lag_that_grows_for_another_reason_is_not_blamed_on_a_few_refusals() {
+    let time: u64 = scaled(330, 400);
     // A burst of 80 s, and one call in 200. The number is that of the call.
     let cases: [fn(u64, u128) -> bool; 2] = [|_, at| (70_000..150_000).contains(&at), |call, _| call % 200 == 0];
     for refuses in cases {
@@ -163,8 +165,8 @@ async fn a_lag_that_grows_for_another_reason_is_not_blamed_on_a_few_refusals() {
             let is_refused = refuses(calls.fetch_add(1, Ordering::Relaxed), harness.millis());
             if is_refused { Err(HandlerError::overloaded(TOO_MANY)) } else { Ok(()) }
         });
-        let watch = async { (behind_at(&stats, 400).await, stats.snapshot()) };
-        let ((behind, stats), ()) = during(slow, join(watch, produce(&harness, 16, 400))).await;
+        let watch = async { (behind_at(&stats, time).await, stats.snapshot()) };
+        let ((behind, stats), ()) = during(slow, join(watch, produce(&harness, 16, time))).await;
         assert_eq!((behind, logs.with(WARNING)), (vec![], vec![]));
         assert!(stats.shards.iter().any(|shard| shard.overloaded > 0 && shard.work_lag > Some(seconds(100))));
         sleep(seconds(30)).await;
@@ -174,6 +176,7 @@ async fn a_lag_that_grows_for_another_reason_is_not_blamed_on_a_few_refusals() {
 // B4, B13
 #[tokio::test(start_paused = true)]
 async fn the_lag_of_a_paused_shard_does_not_count() {
+    let time: u64 = scaled(320, 400);
     let (harness, logs) = (Harness::new(&["a", "b"]), CapturedLogs::new());
     // Shard `a` keeps up, although it is refused for half of the time.
     let refuses: Refuses = |_, at| at % 20_000 < 10_000;
@@ -183,11 +186,11 @@ async fn the_lag_of_a_paused_shard_does_not_count() {
     let script = async {
         produce(&harness, 4, 5).await;
         pauser.pause_shard("b");
-        produce(&harness, 4, 400).await;
+        produce(&harness, 4, time).await;
         stats.snapshot()
     };
     let stats = during(service.run(Program::Handle, items(subscription)), script).await;
-    assert!(stats.shards[1].work_lag > Some(seconds(390)));
+    assert!(stats.shards[1].work_lag > Some(seconds(time - 10)));
     assert_eq!((stats.health().as_str(), logs.with(WARNING)), ("paused", vec![]));
     sleep(seconds(30)).await;
 }
