@@ -241,6 +241,8 @@ impl<'a> LoadCounter<'a> {
 
 #[cfg(test)]
 mod tests {
+    use kinesis_stream_seeds::scaled;
+
     use super::*;
 
     fn shard(first: u128, last: u128) -> Shard {
@@ -343,9 +345,9 @@ mod tests {
     fn a_hot_key_is_found_among_a_million_others() {
         let (shard, mut planted) = (shard(0, u128::MAX), 0);
         let mut census = LoadCounter::new(&shard);
-        for number in 0..1_000_000 {
+        for number in 0..scaled(100_000, 1_000_000) {
             census.add(number, Some(&number.to_string()), b"");
-            if number > 500_000 && number % 100 == 0 {
+            if number > scaled(50_000, 500_000) && number % 100 == 0 {
                 census.add(number, Some("planted"), b"");
                 planted += 1;
             }
@@ -353,6 +355,6 @@ mod tests {
         let report = census.report(10);
         let [found] = &report.keys_by_records[..] else { panic!("{report:?}") };
         assert_eq!((found.key.as_str(), found.count), ("planted", planted));
-        assert!(report.error_bound.records <= 1_000, "{report:?}");
+        assert!(report.error_bound.records <= scaled(100, 1_000), "{report:?}");
     }
 }

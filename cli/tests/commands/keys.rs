@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kinesis_stream_seeds::scaled;
 use kinesis_stream_testing::AwsError;
 use serde_json::json;
 
@@ -10,12 +11,13 @@ use super::{served::Served, *};
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_finds_a_hot_key_among_more_keys_than_it_keeps() {
     let served = Served::start("quakes:2").await;
+    let large: usize = scaled(4_777, 7_777);
     let record = |number: usize| match number {
         _ if number.is_multiple_of(50) => ("hot".to_owned(), vec![b'x'; 5]),
-        7_777 => ("large".to_owned(), vec![b'x'; 90_000]),
+        _ if number == large => ("large".to_owned(), vec![b'x'; 90_000]),
         _ => (format!("key-{number}"), vec![b'x'; number % 9]),
     };
-    served.kinesis.put_all("quakes", (0..10_000).map(record)).await;
+    served.kinesis.put_all("quakes", (0..scaled(5_000_usize, 10_000)).map(record)).await;
     let (reports, records) = (served.run("keys quakes --json").await.json(), served.records("quakes").await);
     assert_eq!(reports.len(), 2);
     let of = served.run("keys --of hot --of large --json").await.json();
@@ -32,7 +34,7 @@ async fn keys_finds_a_hot_key_among_more_keys_than_it_keeps() {
         assert_eq!(report["peak_per_second"], json!({ "records": counts.iter().max(), "bytes": bytes.iter().max() }));
         assert!((1..=5).contains(&report["error_bound"]["records"].as_u64().unwrap()), "{report}");
     }
-    for (place, list, count) in [(&of[0], "keys_by_records", 200), (&of[1], "keys_by_bytes", 90_005)] {
+    for (place, list, count) in [(&of[0], "keys_by_records", scaled(100, 200)), (&of[1], "keys_by_bytes", 90_005)] {
         let heaviest = &reports.iter().find(|report| report["shard"] == place["shard"]).unwrap()[list][0];
         assert_eq!((&heaviest["key"], &heaviest["count"]), (&place["key"], &count.into()));
     }

@@ -1,6 +1,7 @@
 //! Small inputs that expand, under a cap on memory.
 
 use aws_smithy_types::base64;
+use kinesis_stream_seeds::scaled;
 use md5::{Digest, Md5};
 use serde_json::json;
 
@@ -45,7 +46,10 @@ async fn tail_prints_log_events_one_by_one() {
 async fn put_skips_a_row_that_is_too_wide_or_too_large() {
     let served = Served::start("quakes:1").await;
     let table = [
-        ([",".repeat(16 << 20), "\"x\ny\"".to_owned()].concat(), "line 3: it has more than 100000 fields"),
+        (
+            [",".repeat(scaled(1 << 18, 16 << 20)), "\"x\ny\"".to_owned()].concat(),
+            "line 3: it has more than 100000 fields",
+        ),
         (["2,", &"x".repeat(11 << 20)].concat(), "line 3: too large"),
     ];
     for (row, cause) in table {
