@@ -287,8 +287,7 @@ impl Ending {
         harness: &Harness,
         stream: KinesisStream,
         table: &Table,
-        time: u64,
-        total: usize,
+        (time, total): (u64, usize),
     ) -> Result<(), KinesisError> {
         let records = harness.instance("me").subscribe(stream).await;
         let (closer, end) = (records.closer(), Instant::now() + seconds(time));

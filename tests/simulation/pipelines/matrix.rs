@@ -137,12 +137,8 @@ async fn compare(event: Event) {
     let mut failures = Vec::new();
     // Each event samples half of the combinators, and pairs them with other endings.
     let endings_of_each = scaled(1, Ending::OURS.len());
-    let (first, step) = match event {
-        Event::SlowCalls => (0, 2),
-        Event::Failure => (scaled(1, 0), 2),
-        Event::Stop => (0, 2),
-    };
-    for (row, &combinator) in sampled(step, &COMBINATORS[first..]).enumerate() {
+    let first = if matches!(event, Event::Failure) { scaled(1, 0) } else { 0 };
+    for (row, &combinator) in sampled(2, &COMBINATORS[first..]).enumerate() {
         let (name, kind, _) = combinator;
         let oracle = Box::pin(play(combinator, Ending::Oracle, event)).await.expect(name);
         assert!(!oracle.written.is_empty(), "{name}");

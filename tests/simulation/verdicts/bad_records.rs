@@ -34,7 +34,7 @@ async fn one_bad_record_in_each_ordered_key_does_not_stop_the_service() {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 1_800, keys);
         let table = Table::new().refusing(|record| (100..112).contains(&index(record)));
-        ending.serve_all(&harness, table.stream(), &table, 400, 1_800).await.unwrap();
+        ending.serve_all(&harness, table.stream(), &table, (400, 1_800)).await.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (1_788, 12, 0), "{ending:?}, {keys}");
         table.assert_no_older_value((ending, keys));
     }
@@ -48,7 +48,7 @@ async fn bad_records_that_fill_max_in_flight_do_not_stop_their_shard() {
         let harness = Harness::new(&["a"]);
         put_with_keys(&harness, 200, 50);
         let table = Table::new().refusing(move |record| (48..48 + bad).contains(&index(record)));
-        ending.serve_all(&harness, table.stream().max_in_flight(12), &table, 900, 200).await.unwrap();
+        ending.serve_all(&harness, table.stream().max_in_flight(12), &table, (900, 200)).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (200 - bad, bad), "{ending:?}");
     }
 }
@@ -59,7 +59,7 @@ async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard()
     for (ending, bad) in pairs(&[Handle, Loop], &[4, 5, 6, 7, 8]) {
         let (harness, table) = split_after(bad);
         let stream = table.stream().max_buffered_bytes(4_096).read_limit(2);
-        ending.serve_all(&harness, stream, &table, 300, 400).await.unwrap();
+        ending.serve_all(&harness, stream, &table, (300, 400)).await.unwrap();
         assert_eq!((table.len(), letters(&harness)), (400 - bad, bad), "{ending:?}");
     }
 }
@@ -69,7 +69,7 @@ async fn bad_records_that_just_fill_max_buffered_bytes_do_not_stop_their_shard()
 async fn bad_records_at_the_end_of_a_shard_do_not_block_its_children() {
     for (ending, bad) in pairs(&ENDINGS, &[1, 20]) {
         let (harness, table) = split_after(bad);
-        ending.serve_all(&harness, table.stream(), &table, 500, 400).await.unwrap();
+        ending.serve_all(&harness, table.stream(), &table, (500, 400)).await.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (400 - bad, bad, 0), "{ending:?}, {bad}");
     }
 }
@@ -84,7 +84,7 @@ async fn that_holds_whenever_a_deploy_comes() {
             let (harness, table) = split_after(bad);
             let stream = || if remembers { table.stream().remember_acks() } else { table.stream() };
             ending.serve(&harness, stream(), &table, deploy_at).await.unwrap();
-            ending.serve_all(&harness, stream(), &table, 500, 400).await.unwrap();
+            ending.serve_all(&harness, stream(), &table, (500, 400)).await.unwrap();
             let scene = (ending, remembers, bad, deploy_at);
             assert_eq!((table.len(), dead(&harness).len()), (400 - bad, bad), "{scene:?}");
         }

@@ -60,7 +60,7 @@ async fn a_split_of_the_only_shard_during_an_outage_makes_no_dead_letter() {
             harness.kinesis.put("b", 10);
         };
         let stream = scaled(table.stream().patience(seconds(20)), table.stream());
-        join(ending.serve_all(&harness, stream, &table, end + 55, 321), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, stream, &table, (end + 55, 321)), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness), table.repeats()), (321, 0, 0), "{ending:?}");
     }
 }
@@ -82,7 +82,7 @@ async fn a_quiet_stream_and_a_single_key_outlast_half_an_hour() {
             }
         };
         let stream = scaled(table.stream().patience(seconds(20)), table.stream());
-        join(ending.serve_all(&harness, stream, &table, outage + 100, records + 1), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, stream, &table, (outage + 100, records + 1)), produce).await.0.unwrap();
         assert_eq!((table.len(), letters(&harness)), (records + 1, 0), "{ending:?}, {records}");
     }
 }
@@ -107,7 +107,7 @@ async fn a_sink_that_flaps_and_then_stays_down_makes_no_dead_letter() {
                 sleep(millis(pause)).await;
             }
         };
-        join(ending.serve_all(&harness, table.stream(), &table, 200, records), produce).await.0.unwrap();
+        join(ending.serve_all(&harness, table.stream(), &table, (200, records)), produce).await.0.unwrap();
         lost.extend((table.len() < records).then(|| (ending, scene, letters(&harness), table.len())));
     }
     assert_eq!(lost, []);

@@ -39,7 +39,7 @@ async fn a_loop_that_nacks_each_failed_batch_gives_up_only_the_bad_rows() {
                 put_with_keys(&harness, 1, 1);
             }
         };
-        let served = ending.serve_all(&harness, table.stream().max_attempts(attempts), &table, 300, records + later);
+        let served = ending.serve_all(&harness, table.stream().max_attempts(attempts), &table, (300, records + later));
         join(served, produce).await.0.unwrap();
         let bad = records.div_ceil(60);
         outcomes.expect((ending, scene), &(table.len(), letters(&harness)), &(records + later - bad, bad));
@@ -60,7 +60,7 @@ async fn a_last_attempt_waits_for_a_chunk_that_fails_at_a_timeout() {
             put_with_keys(&harness, 1, 1);
         }
     };
-    join(ChunkLoop.serve_all(&harness, table.stream(), &table, 2_400, 16 + later), produce).await.0.unwrap();
+    join(ChunkLoop.serve_all(&harness, table.stream(), &table, (2_400, 16 + later)), produce).await.0.unwrap();
     assert_eq!((table.len(), letters(&harness)), (10 + later, 6));
 }
 
