@@ -26,7 +26,7 @@ use crate::{
         failures::{
             breaker::{AttemptVerdict, FailedAttempt},
             check::UncheckedAttempts,
-            judge::{Blame, Charge, Evidence, Failure, Origin, RetryLocation, Verdict, judge},
+            judge::{Blame, Charge, Evidence, FailedCode, Failure, NackDecision, RetryLocation, judge},
             nack::{Disposition, Nack, decide},
             streak::{Culprit, FailureSymptom},
             successes::UserFunction,
@@ -116,7 +116,7 @@ impl DeliveredRecord {
         function: UserFunction,
         failure: Failure,
         reason: &NackReason,
-    ) -> Option<Verdict> {
+    ) -> Option<NackDecision> {
         let Failure { nack, location, .. } = failure;
         // A postponement says nothing about the sink.
         let symptom = nack.symptom().filter(|_| nack.requested_delay().is_none())?;
@@ -133,12 +133,12 @@ impl DeliveredRecord {
             blame,
             may_be_bystander: is_first_drop || !was_in_batch && self.has_failed_in_batch(),
             is_given_up: matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()),
-            origin: match (location, nack, function) {
+            failed_code: match (location, nack, function) {
                 (RetryLocation::HoldingAdapterInOrder, ..) if self.stage == ResequenceStage::SINK => {
-                    Origin::PositionSink
+                    FailedCode::PositionSink
                 }
-                (RetryLocation::Subscription, Nack::Panicked, UserFunction::Step(_)) => Origin::Computation,
-                _ => Origin::Other,
+                (RetryLocation::Subscription, Nack::Panicked, UserFunction::Step(_)) => FailedCode::Computation,
+                _ => FailedCode::Other,
             },
         };
         let verdict = judge(failure, Some(evidence), self.handle.settings());

@@ -54,7 +54,7 @@ pub(crate) struct Evidence {
     pub(crate) may_be_bystander: bool,
     /// Whether this is a part of a record that becomes a dead letter in any case.
     pub(crate) is_given_up: bool,
-    pub(crate) origin: Origin,
+    pub(crate) failed_code: FailedCode,
 }
 
 /// The answer of the circuit breaker.
@@ -68,7 +68,7 @@ pub(crate) enum Blame {
 
 /// The code that has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum FailedCode {
     /// A sink that stores positions, and retries in place.
     PositionSink,
     /// A synchronous function, such as a decoder or an encoder, which calls no service.
@@ -91,7 +91,7 @@ pub(crate) enum Charge {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct NackDecision {
     pub(crate) charge: Charge,
     pub(crate) attempts: u32,
     /// Whether this was the last attempt, and the record is given up unless that is refunded.
@@ -104,7 +104,7 @@ pub(crate) struct Verdict {
     pub(crate) in_step: Option<Disposition>,
 }
 
-pub(crate) fn judge(failure: Failure, evidence: Option<Evidence>, settings: &Settings) -> Verdict {
+pub(crate) fn judge(failure: Failure, evidence: Option<Evidence>, settings: &Settings) -> NackDecision {
     let Failure { nack, attempts, .. } = failure;
     let decided = match decide(nack, attempts, settings) {
         Disposition::Redeliver(backoff) => Disposition::Redeliver(failure.jittered_backoff.unwrap_or(backoff)),
@@ -130,7 +130,7 @@ pub(crate) fn judge(failure: Failure, evidence: Option<Evidence>, settings: &Set
         (RetryLocation::HoldingAdapterInOrder, blocked) if !blocked.is_local() => Some(blocked),
         _ => None,
     };
-    Verdict { charge, attempts, is_undecided, nack, decided, in_step }
+    NackDecision { charge, attempts, is_undecided, nack, decided, in_step }
 }
 
 impl Failure {
@@ -142,7 +142,7 @@ impl Failure {
 
 fn charge(evidence: Evidence, attempts: u32, is_last: bool, settings: &Settings) -> Charge {
     let backoff = settings.retries.backoff(attempts).min(MAX_OUTAGE_BACKOFF);
-    match (evidence.blame, evidence.origin) {
+    match (evidence.blame, evidence.failed_code) {
         (Blame::Outage(until_probe), _) => Charge::Exempt(backoff.max(until_probe)),
         _ if is_last && evidence.may_be_bystander => Charge::Exempt(backoff),
         // No answer could save the record any more.
@@ -150,8 +150,8 @@ fn charge(evidence: Evidence, attempts: u32, is_last: bool, settings: &Settings)
         (Blame::RecordIfCheckPasses, _) => Charge::UnlessCheckFails,
         // Only a subscription with a built-in sink may have dead letters and no check.
         _ if !is_last || !matches!(settings.position_sink, PositionSink::BuiltIn(_)) => Charge::Counts,
-        (_, Origin::PositionSink) => Charge::UnlessTrialsFail,
-        (_, Origin::Other) if settings.retries.has_dead_letters() => Charge::LacksCheck(backoff),
+        (_, FailedCode::PositionSink) => Charge::UnlessTrialsFail,
+        (_, FailedCode::Other) if settings.retries.has_dead_letters() => Charge::LacksCheck(backoff),
         _ => Charge::Counts,
     }
 }
@@ -174,7 +174,7 @@ mod tests {
     const LAST: Failure = Failure { attempts: 2, ..FIRST };
 
     const OWN: Evidence =
-        Evidence { blame: Blame::Record, may_be_bystander: false, is_given_up: false, origin: Origin::Other };
+        Evidence { blame: Blame::Record, may_be_bystander: false, is_given_up: false, failed_code: FailedCode::Other };
 
     fn settings(position_sink: PositionSink) -> Settings {
         let stream = KinesisStream::reliable("s").dead_letter("dead").max_attempts(2);
@@ -207,8 +207,8 @@ mod tests {
             (LAST, OWN, false, Charge::Counts, 2, DeadLetter),
             (FIRST, OWN, true, Charge::Counts, 1, Redeliver(SECOND)),
             (LAST, OWN, true, Charge::LacksCheck(2 * SECOND), 1, Redeliver(2 * SECOND)),
-            (LAST, Evidence { origin: Origin::Computation, ..OWN }, true, Charge::Counts, 2, DeadLetter),
-            (LAST, Evidence { origin: Origin::PositionSink, ..OWN }, true, Charge::UnlessTrialsFail, 2, waits),
+            (LAST, Evidence { failed_code: FailedCode::Computation, ..OWN }, true, Charge::Counts, 2, DeadLetter),
+            (LAST, Evidence { failed_code: FailedCode::PositionSink, ..OWN }, true, Charge::UnlessTrialsFail, 2, waits),
         ];
         for row @ (failure, evidence, is_built_in, charge, attempts, decided) in table {
             let sink = if is_built_in { PositionSink::BuiltIn(BuiltInSink::default()) } else { PositionSink::None };

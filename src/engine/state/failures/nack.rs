@@ -1,7 +1,7 @@
 //! Decides what happens to a record that is not acknowledged. The logic is pure.
 //!
-//! [`decide`] is the only place that decides on a retry. It covers whole records and parts, redeliveries and in-place
-//! retries, and dead letters that could not be written.
+//! [`decide`] applies the limit on attempts to whole records and parts, and to dead letters that could not be written.
+//! For the nack of a delivery, [`judge`](super::judge) adds what is known about the cause.
 //!
 //! **An attempt counts only once a handler has received the record.** A record that an adapter only buffered keeps its
 //! previous attempt count, so a record that no handler saw never becomes a dead letter.

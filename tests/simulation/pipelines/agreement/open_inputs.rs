@@ -55,6 +55,7 @@ async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
     Some(written.take())
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn a_long_call_for_the_first_stream_of_a_chain_does_not_cost_the_second() {
     for ending in BATCHES {
@@ -65,6 +66,7 @@ async fn a_long_call_for_the_first_stream_of_a_chain_does_not_cost_the_second() 
     }
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn an_open_channel_beside_a_stream_that_has_ended_keeps_the_pipeline_running() {
     for ending in BATCHES {
@@ -74,6 +76,7 @@ async fn an_open_channel_beside_a_stream_that_has_ended_keeps_the_pipeline_runni
     }
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn a_read_on_the_side_is_not_cut_short() {
     for ending in ["handle", "process", "process_chunks"] {
@@ -87,6 +90,7 @@ async fn a_read_on_the_side_is_not_cut_short() {
     }
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn a_step_that_hangs_gives_up_although_its_input_has_ended_in_the_first_poll() {
     for ending in ["handle", "process", "process_chunks"] {
@@ -98,6 +102,7 @@ async fn a_step_that_hangs_gives_up_although_its_input_has_ended_in_the_first_po
     }
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn a_job_waits_for_the_long_calls_of_earlier_steps() {
     let slow = |item| sleep(seconds(330)).map(|()| Ok(item));
@@ -107,6 +112,7 @@ async fn a_job_waits_for_the_long_calls_of_earlier_steps() {
     assert_eq!(written("process_chunks", look_up(found, 8, |_| seconds(330)), 0).await.unwrap(), ["a0"]);
 }
 
+// B9
 #[tokio::test(start_paused = true)]
 async fn a_job_under_for_each_chunk_can_settle_what_it_has_kept() {
     let (harness, mut kept) = (Harness::new(&["a"]), Vec::new());

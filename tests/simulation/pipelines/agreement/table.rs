@@ -1,4 +1,4 @@
-//! Cases by endings: with the same function and batches of one, each ending has the same outcome.
+//! Cases by endings: with the same function and batches of one, each ending has the same outcome (A7, B6, B9, L9).
 //!
 //! A cell may differ from its row only by a rule of Semantics, which stands beside it.
 
