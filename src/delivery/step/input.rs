@@ -154,21 +154,18 @@ impl StepInput {
         if !self.sources.iter().any(is_origin) {
             self.add_source(context, false);
         }
-        self.sources.iter_mut().for_each(|source| source.has_items |= is_origin(source));
-        self.update_impatience();
+        for source in self.sources.iter_mut().filter(|source| is_origin(source)) {
+            source.has_items = true;
+            source.fed_ending = self.ending.map(|_| CountGuard::new(&context.pipeline.fed_endings, 1));
+        }
     }
 
-    /// Tells the earlier steps for which subscriptions they may give up on their items, and end early (B9).
-    ///
-    /// That is safe only if the items go to this ending. A closure may read another subscription on the side, and would
-    /// take a part of its items for all of them.
+    /// Tells the earlier steps whether they have a progress timeout (B9).
     fn update_impatience(&mut self) {
         let is_job = self.drain_policy.has_known_length || self.is_bounded();
         let is_impatient = self.ending.is_some_and(|needs| needs.takes_deliveries && (needs.closes_sources || !is_job));
-        let has_one_source = self.contexts().filter(|context| !context.lifecycle.is_over()).count() == 1;
         for source in &mut self.sources {
-            source.impatience = (is_impatient && (source.has_items || has_one_source))
-                .then(|| CountGuard::new(&source.context.pipeline.impatient_endings, 1));
+            source.impatience = is_impatient.then(|| CountGuard::new(&source.context.pipeline.impatient_endings, 1));
         }
     }
 
@@ -436,6 +433,29 @@ impl StepInput {
             }
             ready!(self.timer.poll(at, cx));
         }
+        let waited = limit.unwrap_or(drain);
+        // A closure may read this step on the side, and would take a part of its items for all of them. So the step ends
+        // its stream only if its items are known to reach the ending, and otherwise leaves the decision to that.
+        if !self.is_ending() && self.timed_contexts().all(|context| context.pipeline.fed_endings.load(Relaxed) == 0) {
+            self.timed_contexts().for_each(|context| context.pipeline.input_end.report_stall(waited));
+            return Poll::Pending;
+        }
+        self.give_up(items, waited);
+        Poll::Ready(())
+    }
+
+    /// Returns for how long an earlier step has made no progress, if that step leaves it to this ending to give up, and
+    /// no subscription may yield more.
+    pub(crate) fn take_earlier_stall(&self) -> Option<Duration> {
+        if self.sources.iter().any(|source| source.has_items) {
+            return None;
+        }
+        let stall = self.timed_contexts().filter_map(|context| context.pipeline.input_end.take_stall()).max();
+        stall.filter(|_| !self.is_open())
+    }
+
+    /// Records and logs that the step abandons its `items`, and those of the earlier steps.
+    pub(crate) fn give_up(&mut self, items: Option<usize>, waited: Duration) {
         self.contexts().for_each(|context| context.job.has_cancelled_calls.store(true, Relaxed));
         // The warning also counts the items of upstream steps, which are abandoned too. Withdraw this step's items from
         // the announced total, so that they are counted only once.
@@ -443,13 +463,12 @@ impl StepInput {
         if let Some((context, upstream)) = self.upstream_items() {
             let left = items.map(|items| items + upstream);
             tracing::warn!(
-                stream = %context.stream, consumer = %context.consumer, left, waited = ?limit.unwrap_or(drain),
+                stream = %context.stream, consumer = %context.consumer, left, ?waited,
                 "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
                  cancelled, and the next start delivers the items that are left. If calls take so long, raise \
                  `drain_timeout`"
             );
         }
-        Poll::Ready(())
     }
 
     /// Logs a warning that the pipeline is still finishing its items although its input ended `drain` ago. `items` is

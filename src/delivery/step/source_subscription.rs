@@ -36,8 +36,10 @@ pub(super) struct SourceSubscription {
     /// subscription's deliveries.
     pub(super) is_polled: bool,
     pub(super) has_items: bool,
-    /// Set while the step, an ending, lets the earlier steps give up on this subscription's items.
+    /// Set while the step, an ending, gives the earlier steps a progress timeout.
     pub(super) impatience: Option<CountGuard>,
+    /// Set once the step, an ending, has received an item of this subscription.
+    pub(super) fed_ending: Option<CountGuard>,
     pub(super) announced_end: Option<InputEndGuard>,
     /// Measures the time in which the step has no free slot. `None` at other times.
     pub(super) saturation: Option<StopwatchGuard>,
@@ -64,6 +66,7 @@ impl SourceSubscription {
             is_polled,
             has_items: false,
             impatience: None,
+            fed_ending: None,
             announced_end: None,
             saturation: None,
             open_read: None,
@@ -79,7 +82,7 @@ impl SourceSubscription {
         listener.register(cx.waker());
     }
 
-    /// Returns `true` if the subscription is running, and the step lies between it and an ending that lets it give up.
+    /// Returns `true` if the subscription is running, and is polled by the step and by an impatient ending.
     pub(super) fn feeds_ending(&self) -> bool {
         // An ending registers only after its first poll, in which the input may already end.
         let is_first_poll = || !self.context.job.has_reporting_step() && poll_scope::is_polled_by_closer();

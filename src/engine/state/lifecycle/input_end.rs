@@ -3,10 +3,15 @@
 //! A side channel is needed because the end of a stream follows its last item, so it never reaches a step that hangs
 //! and takes no more items.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
 };
+
+use crate::util::mutex::lock;
 
 /// Counters through which the steps of one subscription announce that their input has ended.
 ///
@@ -16,6 +21,7 @@ pub(crate) struct InputEnd {
     ended_steps: AtomicUsize,
     pending_items: AtomicUsize,
     busy_polls: AtomicUsize,
+    stall: Mutex<Option<Duration>>,
 }
 
 impl InputEnd {
@@ -34,6 +40,16 @@ impl InputEnd {
     /// polled.
     pub(crate) fn busy_polls(&self) -> usize {
         self.busy_polls.load(Relaxed)
+    }
+
+    /// Tells the ending that a step has made no progress for its timeout, which is `waited`. The step repeats this in
+    /// each poll.
+    pub(crate) fn report_stall(&self, waited: Duration) {
+        *lock(&self.stall) = Some(waited);
+    }
+
+    pub(crate) fn take_stall(&self) -> Option<Duration> {
+        lock(&self.stall).take()
     }
 }
 

@@ -18,6 +18,7 @@ use crate::{
     },
 };
 
+const ENDINGS: [&str; 3] = ["handle", "process", "process_chunks"];
 const BATCHES: [&str; 2] = ["process", "process_chunks"];
 
 async fn records(shard: &str, count: usize, stream: KinesisStream) -> Items {
@@ -76,24 +77,61 @@ async fn an_open_channel_beside_a_stream_that_has_ended_keeps_the_pipeline_runni
     }
 }
 
+/// Adds to the only record of `outer` how many of three records a read on the side yields, whose calls take 25 s.
+/// Meanwhile, `outer` is still polled.
+async fn joined(outer: Items) -> Items {
+    let mut side = Some(records("b", 3, reliable()).await);
+    let join = move |item: Result<Item, _>| {
+        let item = item.unwrap();
+        let found = retrying(side.take().unwrap().take_until(sleep(seconds(1))).boxed(), |_| 25);
+        found.map_ok(Item::ack).count().map(|count| Ok(item.map(|name| format!("{name}+{count}"))))
+    };
+    outer.map(join).buffer_unordered(2).boxed()
+}
+
+fn through_channel(items: Items) -> Items {
+    let (sender, receiver) = mpsc::unbounded();
+    tokio::spawn(items.map(Ok).forward(sender));
+    receiver.boxed()
+}
+
 // B9
 #[tokio::test(start_paused = true)]
 async fn a_read_on_the_side_is_not_cut_short() {
-    for ending in ["handle", "process", "process_chunks"] {
-        let mut side = Some(records("b", 3, reliable()).await);
-        let joined = records("a", 1, reliable()).await.and_then(move |item| {
-            let found = retrying(side.take().unwrap().take_until(sleep(seconds(1))).boxed(), |_| 25);
-            found.map_ok(Item::ack).count().map(|count| Ok(item.map(|name| format!("{name}+{count}"))))
-        });
-        let rows = written(ending, joined.take_until(sleep(seconds(60))).boxed(), 0).await;
-        assert_eq!(rows.unwrap(), ["a0+3"], "{ending}");
+    for ending in ENDINGS {
+        for has_channel in [false, true] {
+            let outer = records("a", 1, reliable()).await;
+            let rows = joined(if has_channel { through_channel(outer) } else { outer }).await;
+            let rows = written(ending, rows.take_until(sleep(seconds(60))).boxed(), 0).await;
+            assert_eq!(rows.unwrap(), ["a0+3"], "{ending}, {has_channel}");
+        }
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_record_is_left_whole_if_the_input_has_ended_and_its_read_on_the_side_makes_no_progress() {
+    for ending in ENDINGS {
+        let outer = through_channel(records("a", 1, reliable()).await).take_until(sleep(seconds(5)));
+        let rows = joined(outer.boxed()).await;
+        assert_eq!(written(ending, rows, 0).await, Some(Vec::new()), "{ending}");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_stop_ends_a_step_that_has_hung_since_the_first_record_of_two_subscriptions() {
+    for ending in ENDINGS {
+        let both = stream::select(records("a", 2, reliable()).await, records("b", 2, reliable()).await);
+        let rows = retrying(both.take_until(sleep(seconds(1))).boxed(), |_| 1_000);
+        assert_eq!(written(ending, rows, 0).await, Some(Vec::new()), "{ending}");
     }
 }
 
 // B9
 #[tokio::test(start_paused = true)]
 async fn a_step_that_hangs_gives_up_although_its_input_has_ended_in_the_first_poll() {
-    for ending in ["handle", "process", "process_chunks"] {
+    for ending in ENDINGS {
         let rows = records("a", 2, reliable()).await;
         sleep(seconds(1)).await;
         let first = rows.take_while(|item| ready(item.as_ref().is_ok_and(|item| index(item) == 0))).boxed();
