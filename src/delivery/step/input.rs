@@ -24,7 +24,7 @@ use crate::{
     delivery::{open_read::OpenReadGuard, record::Delivery, shard_handle::ShardHandle},
     engine::state::{
         context::{SubscriptionContext, pipeline_state::EndingNeeds},
-        lifecycle::{CloseCause, input_end::InputEndGuard},
+        lifecycle::CloseCause,
         progress::stage::StepId,
         waiting_shards::ShardWait,
         watchdog::chunk_calls::CallLimit,
@@ -348,7 +348,7 @@ impl StepInput {
     /// yet.
     pub(crate) fn announce_end(&mut self, items: usize) {
         for source in self.sources.iter_mut().filter(|source| self.ending.is_none() && source.feeds_ending()) {
-            source.announced_end = Some(InputEndGuard::new(&source.context.pipeline.input_end, items));
+            source.announced_end = Some(source.context.pipeline.input_end.announce(items));
         }
     }
 

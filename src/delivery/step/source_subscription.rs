@@ -15,10 +15,7 @@ use futures::{
 use super::{poll_scope, watched_calls::WatchedChunkCall};
 use crate::{
     delivery::open_read::OpenReadGuard,
-    engine::state::{
-        context::SubscriptionContext,
-        lifecycle::{CloseCause, input_end::InputEndGuard},
-    },
+    engine::state::{context::SubscriptionContext, lifecycle::CloseCause},
     error::{KinesisError, service::StoreError},
     types::close_report::CloseReport,
     util::{count_guard::CountGuard, stopwatch::StopwatchGuard},
@@ -40,7 +37,7 @@ pub(super) struct SourceSubscription {
     pub(super) impatience: Option<CountGuard>,
     /// Set once the step, an ending, has received an item of this subscription.
     pub(super) fed_ending: Option<CountGuard>,
-    pub(super) announced_end: Option<InputEndGuard>,
+    pub(super) announced_end: Option<[CountGuard; 2]>,
     /// Measures the time in which the step has no free slot. `None` at other times.
     pub(super) saturation: Option<StopwatchGuard>,
     pub(super) open_read: Option<OpenReadGuard>,

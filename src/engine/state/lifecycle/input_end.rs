@@ -11,20 +11,27 @@ use std::{
     time::Duration,
 };
 
-use crate::util::mutex::lock;
+use crate::util::{count_guard::CountGuard, mutex::lock};
 
 /// Counters through which the steps of one subscription announce that their input has ended.
 ///
 /// The counters are `Relaxed` because each is read on its own: they publish no other data and guard no wake-up.
 #[derive(Debug, Default)]
 pub(crate) struct InputEnd {
-    ended_steps: AtomicUsize,
-    pending_items: AtomicUsize,
+    ended_steps: Arc<AtomicUsize>,
+    pending_items: Arc<AtomicUsize>,
     busy_polls: AtomicUsize,
     stall: Mutex<Option<Duration>>,
 }
 
 impl InputEnd {
+    /// Announces that a step's input has ended, and that the step still holds `items` items. Dropping the guards
+    /// withdraws the announcement, because the program may continue reading with another pipeline.
+    pub(crate) fn announce(&self, items: usize) -> [CountGuard; 2] {
+        self.busy_polls.fetch_add(usize::from(items > 0), Relaxed);
+        [CountGuard::new(&self.ended_steps, 1), CountGuard::new(&self.pending_items, items)]
+    }
+
     /// Returns whether any step has announced that its input has ended.
     #[inline]
     pub(crate) fn is_announced(&self) -> bool {
@@ -50,30 +57,5 @@ impl InputEnd {
 
     pub(crate) fn take_stall(&self) -> Option<Duration> {
         lock(&self.stall).take()
-    }
-}
-
-/// One step's announcement that its input has ended. Dropping the guard withdraws the announcement, because the program
-/// may continue reading with another pipeline.
-#[derive(Debug)]
-pub(crate) struct InputEndGuard {
-    end: Arc<InputEnd>,
-    items: usize,
-}
-
-impl InputEndGuard {
-    /// Announces that a step's input has ended, and that the step still holds `items` items.
-    pub(crate) fn new(end: &Arc<InputEnd>, items: usize) -> Self {
-        end.ended_steps.fetch_add(1, Relaxed);
-        end.pending_items.fetch_add(items, Relaxed);
-        end.busy_polls.fetch_add(usize::from(items > 0), Relaxed);
-        Self { end: Arc::clone(end), items }
-    }
-}
-
-impl Drop for InputEndGuard {
-    fn drop(&mut self) {
-        self.end.ended_steps.fetch_sub(1, Relaxed);
-        self.end.pending_items.fetch_sub(self.items, Relaxed);
     }
 }
