@@ -214,7 +214,9 @@ impl Shard {
             self.log_lost_records(unwritten);
         }
         self.context.events.remove_stale(&self.id, last_stale);
-        drop(self.with_lock(|inner| inner.unresolved.remove_through(last_stale)));
+        let stale = ..RecordId::first_in(last_stale + 1);
+        // Dropping a notifier wakes keyed steps, which must not happen under the lock.
+        drop(self.with_lock(|inner| inner.unresolved.extract_if(stale, |_, _| true).collect::<Vec<_>>()));
     }
 
     /// Logs that `records` given-up records may be lost, because their dead letters were not written.

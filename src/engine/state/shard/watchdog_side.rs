@@ -151,7 +151,7 @@ impl Shard {
 
     /// Returns whether any given-up record still waits for its dead letter or its error.
     pub(crate) fn has_given_up_records(&self) -> bool {
-        self.with_lock(|inner| inner.tracker.given_up().any(|record_id| !inner.unresolved.contains(record_id)))
+        self.with_lock(|inner| inner.tracker.given_up().any(|record_id| !inner.unresolved.contains_key(&record_id)))
     }
 
     /// Samples which of the shard's oldest records have advanced since the last check.
@@ -354,7 +354,7 @@ impl ShardInner {
     /// Returns the oldest record that the subscription has yielded in an error (L12), as a candidate for the
     /// stall assessment. Such a record stays unsettled, and so holds back the checkpoint.
     fn oldest_unresolved(&self, now: Instant) -> Option<WatchedRecord> {
-        let record_id = self.unresolved.first()?;
+        let record_id = *self.unresolved.keys().next()?;
         let (_, delivered_at) = self.tracker.unsettled_record(record_id)?;
         let age = now - delivered_at;
         Some(WatchedRecord {
