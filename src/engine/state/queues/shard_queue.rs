@@ -54,12 +54,8 @@ impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
 
     /// Removes the records of `shard` up to and including `last_generation`, and returns them in generation order.
     pub(crate) fn remove(&mut self, shard: &ShardId, last_generation: u64) -> Vec<V> {
-        let stale_groups: Vec<_> = self
-            .keys_by_generation
-            .range((shard.clone(), 0)..=(shard.clone(), last_generation))
-            .map(|(at, _)| at.clone())
-            .collect();
-        let keys = stale_groups.iter().filter_map(|group| self.keys_by_generation.remove(group)).flatten();
+        let stale = (shard.clone(), 0)..=(shard.clone(), last_generation);
+        let keys = self.keys_by_generation.extract_if(stale, |_, _| true).flat_map(|(_, keys)| keys);
         keys.filter_map(|key| self.entries.remove(&key)).collect()
     }
 
