@@ -69,22 +69,14 @@ pub(crate) enum Redelivery {
 }
 
 impl ShardScoped for NackedRecord {
-    fn shard(&self) -> &ShardId {
-        &self.shard
-    }
-
-    fn generation(&self) -> u64 {
-        self.record_id.generation()
+    fn scope(&self) -> (ShardId, u64) {
+        (self.shard.clone(), self.record_id.generation())
     }
 }
 
 impl ShardScoped for Redelivery {
-    fn shard(&self) -> &ShardId {
-        self.record().shard()
-    }
-
-    fn generation(&self) -> u64 {
-        self.record().generation()
+    fn scope(&self) -> (ShardId, u64) {
+        self.record().scope()
     }
 }
 

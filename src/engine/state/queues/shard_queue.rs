@@ -7,8 +7,8 @@ use crate::types::id::ShardId;
 
 /// An item that belongs to one generation of one shard.
 pub(crate) trait ShardScoped {
-    fn shard(&self) -> &ShardId;
-    fn generation(&self) -> u64;
+    /// Returns the shard and the generation.
+    fn scope(&self) -> (ShardId, u64);
 }
 
 /// A queue ordered by the key `K`, with an index by shard and generation. Each key must be unique.
@@ -29,8 +29,7 @@ impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
     /// Queues `value` under the unique `key`, and indexes it by shard and generation, so that the records of an ended
     /// generation can be removed without a scan.
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        let group = (value.shard().clone(), value.generation());
-        self.keys_by_generation.entry(group).or_default().insert(key);
+        self.keys_by_generation.entry(value.scope()).or_default().insert(key);
         self.entries.insert(key, value);
     }
 
@@ -42,7 +41,7 @@ impl<K: Ord + Copy, V: ShardScoped> ShardQueue<K, V> {
     /// generation.
     pub(crate) fn pop_first(&mut self) -> Option<V> {
         let (key, value) = self.entries.pop_first()?;
-        let group = (value.shard().clone(), value.generation());
+        let group = value.scope();
         if let Some(keys) = self.keys_by_generation.get_mut(&group) {
             keys.remove(&key);
             if keys.is_empty() {
@@ -102,13 +101,9 @@ mod tests {
     }
 
     impl ShardScoped for Waiting {
-        fn shard(&self) -> &ShardId {
+        fn scope(&self) -> (ShardId, u64) {
             SEEN.set(SEEN.get() + 1);
-            &self.shard
-        }
-
-        fn generation(&self) -> u64 {
-            self.generation
+            (self.shard.clone(), self.generation)
         }
     }
 
