@@ -183,7 +183,7 @@ impl Shard {
     pub(crate) fn set_quiet_until(&self, generation: u64, until: i64) {
         self.with_lock(|inner| {
             if let Some(term) = inner.delivering_term(generation) {
-                term.set_quiet_until(until);
+                term.checkpointer.set_quiet(Some(until));
             }
         });
     }

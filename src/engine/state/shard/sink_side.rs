@@ -51,7 +51,7 @@ impl Shard {
             inner.sink_resume.epoch = inner.sink_resume.epoch.max(epoch);
             inner.set_retries.lasting_failure.take_if(|failure| failure.is_claim_failure());
             let term = inner.current_term(generation)?;
-            term.outrank_sink_epoch(epoch);
+            term.checkpointer.outrank_sink_epoch(epoch);
             let own_epoch = term.held.epoch;
             inner.claim_conflict.on_refused(own_epoch);
             Some(())

@@ -40,7 +40,7 @@ enum MarkSyncState {
 
 /// Compares the lease row with the settled records, to determine the next checkpoint and whether it is urgent.
 #[derive(Debug, Default)]
-pub(super) struct Checkpointer {
+pub(crate) struct Checkpointer {
     /// The checkpoint in the lease row. `None` if the row has no checkpoint, or while the result of a write is unknown.
     row: Option<Checkpoint>,
     start: Option<StartCheckpoint>,
@@ -73,7 +73,8 @@ impl Checkpointer {
         (self.start, self.quiet) = (Some(StartCheckpoint { checkpoint, start_offset, is_stored }), None);
     }
 
-    pub(super) fn start_record(&self) -> Option<&ExtendedSequenceNumber> {
+    /// Returns the record after which this generation has started, if it is known.
+    pub(crate) fn start_record(&self) -> Option<&ExtendedSequenceNumber> {
         if let Checkpoint::After(number) = &self.start.as_ref()?.checkpoint { Some(number) } else { None }
     }
 
@@ -104,7 +105,7 @@ impl Checkpointer {
     /// The mark records a seek, a reset, or the restart after a lost checkpoint. If the lease is valid despite the
     /// sink's epoch, its row is newer than every position in the sink, and so is a reposition in the row. The mark is
     /// changed only if no record was settled since the reposition.
-    pub(super) fn outrank_sink_epoch(&mut self, epoch: u64) {
+    pub(crate) fn outrank_sink_epoch(&mut self, epoch: u64) {
         let row = self.start.as_ref().map(|start| &start.checkpoint);
         if let Some(reposition) =
             self.reposition.take_if(|reposition| row.is_some_and(|row| reposition.has_no_progress(row)))
@@ -141,7 +142,10 @@ impl Checkpointer {
         }
     }
 
-    pub(super) fn request_checkpoint(&mut self, end_offset: u64) -> bool {
+    /// Requests an immediate checkpoint that covers every record below `end_offset`.
+    ///
+    /// Returns whether that goes beyond all earlier requests.
+    pub(crate) fn request_checkpoint(&mut self, end_offset: u64) -> bool {
         let is_new = end_offset > self.requested_offset;
         self.requested_offset = self.requested_offset.max(end_offset);
         is_new
@@ -220,7 +224,7 @@ impl Checkpointer {
     }
 
     /// Sets the time until which no record has arrived after the last record read. `None` ends the quiet period.
-    pub(super) fn set_quiet(&mut self, until: Option<i64>) {
+    pub(crate) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
         self.quiet = until.map(|until| QuietPeriod { until, was_sent });
     }
