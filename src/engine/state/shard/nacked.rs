@@ -5,7 +5,7 @@
 //! `KinesisError::AggregatedRecord`. It stays unsettled (L12). Each such record gets a separate error that carries it,
 //! and a newer error never replaces that error.
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::{
     config::position_sink::PositionSink,
@@ -189,11 +189,6 @@ impl Shard {
 
     pub(crate) fn is_open(&self, record_id: RecordId) -> bool {
         self.with_lock(|inner| inner.tracker.is_open(record_id))
-    }
-
-    /// Postpones a redelivery by one second, because the shard is paused or its lease has expired.
-    pub(crate) fn postpone_redelivery(&self, redelivery: Redelivery, now: Instant) {
-        self.context.events.schedule_redelivery(redelivery, now + Duration::from_secs(1));
     }
 
     /// Drops the queued records of generations that no longer deliver. These records are neither redelivered nor
