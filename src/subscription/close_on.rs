@@ -67,7 +67,8 @@ impl Subscription {
     /// [`KinesisError::Invalid`] if the operating system refuses to install a signal handler. The subscription is then
     /// dropped.
     pub fn close_on_signals(self) -> Result<Self, KinesisError> {
-        self.register_for_signals().map(|()| self)
+        ShutdownListener::global()?.register(self.context());
+        Ok(self)
     }
 
     /// Spawns a task that closes the subscription when `signal` completes. The task exits if the subscription starts to
@@ -81,12 +82,5 @@ impl Subscription {
                 () = signal => context.close_because(&CloseCause::Request),
             }
         });
-    }
-
-    /// Registers the subscription with the process-wide signal listener, so that Ctrl-C or SIGTERM closes it. Fails if
-    /// the signal handlers cannot be installed.
-    pub(crate) fn register_for_signals(&self) -> Result<(), KinesisError> {
-        ShutdownListener::global()?.register(self.context());
-        Ok(())
     }
 }
