@@ -46,24 +46,27 @@ pub struct BatchFailures {
     by_index: BTreeMap<usize, BatchItemOutcome>,
 }
 
-/// The result of one handler call. A user's handler can only return [`BatchFailures`], while a built-in sink can use
-/// all variants.
+/// The result of one handler call. A user's handler can only return [`BatchFailures`] or an error, while a built-in
+/// sink can use all variants.
 #[derive(Clone, Debug)]
 pub(crate) enum HandlerResponse {
     /// Settle the records as given. If a trial strategy is set, its trials run before the failed records are retried.
     Settle(BatchFailures, Option<TrialStrategy>),
     /// Call the handler again immediately with the same records.
     RetryNow,
-    /// The whole call failed. This is treated like an error of the given class.
+    /// The whole call failed, with an error of the given class.
     Failed(FailureClass, NackReason),
 }
 
-/// What a handler call has returned. An error is already classified.
-pub(crate) type HandlerResult = Result<HandlerResponse, (FailureClass, NackReason)>;
-
 /// Interprets the result of a user's handler. An error has the meaning that it has in `handle`.
-pub(super) fn interpret<R: Into<BatchFailures>, X: FunctionError<Kind>, Kind>(result: Result<R, X>) -> HandlerResult {
-    result.map(HandlerResponse::from).map_err(|error| classify_error(&*error.into_error()))
+pub(super) fn interpret<R: Into<BatchFailures>, X: FunctionError<Kind>, Kind>(result: Result<R, X>) -> HandlerResponse {
+    match result {
+        Ok(failures) => HandlerResponse::from(failures),
+        Err(error) => {
+            let (class, reason) = classify_error(&*error.into_error());
+            HandlerResponse::Failed(class, reason)
+        }
+    }
 }
 
 impl HandlerResponse {
@@ -245,17 +248,17 @@ pub(super) struct SubBatchInfo {
 /// halved is settled as a failure of all its items.
 pub(super) fn decide_batch_action(
     SubBatchInfo { len, can_halve, halves_if_unavailable, has_last_attempt }: SubBatchInfo,
-    result: HandlerResult,
+    result: HandlerResponse,
 ) -> BatchAction {
     let (class, reason) = match result {
         // A last attempt must not fail because of another record.
-        Ok(HandlerResponse::Settle(
+        HandlerResponse::Settle(
             BatchFailures { all: Some(BatchItemOutcome::Failed(nack @ Nack::Retry(None), reason)), .. },
             _,
-        )) if has_last_attempt => (FailureClass::Nack(nack), reason),
-        Ok(HandlerResponse::Settle(failures, _)) => return BatchAction::Settle(failures.into_outcomes(len)),
-        Ok(HandlerResponse::RetryNow) => return BatchAction::RetryNow,
-        Ok(HandlerResponse::Failed(class, reason)) | Err((class, reason)) => (class, reason),
+        ) if has_last_attempt => (FailureClass::Nack(nack), reason),
+        HandlerResponse::Settle(failures, _) => return BatchAction::Settle(failures.into_outcomes(len)),
+        HandlerResponse::RetryNow => return BatchAction::RetryNow,
+        HandlerResponse::Failed(class, reason) => (class, reason),
     };
     match class {
         FailureClass::Overloaded(retry_after) => {

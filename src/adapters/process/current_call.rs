@@ -5,7 +5,7 @@ use std::{mem, sync::Arc, thread, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{BatchAction, HandlerResponse, HandlerResult, SubBatchInfo, decide_batch_action},
+    batch_failures::{BatchAction, HandlerResponse, SubBatchInfo, decide_batch_action},
     search::{SearchEvent, SearchHistory},
 };
 use crate::{
@@ -92,25 +92,22 @@ impl<T> CurrentCall<T> {
     }
 
     /// Decides how to act on the handler's result. Returns whether at least one record succeeded.
-    pub(super) fn finish(&mut self, result: HandlerResult, options: FailureOptions) -> bool {
+    pub(super) fn finish(&mut self, result: HandlerResponse, options: FailureOptions) -> bool {
         let deliveries = &self.in_flight.deliveries;
         let info = SubBatchInfo {
             len: deliveries.len(),
             can_halve: deliveries.len() > 1
                 && !(sink_stores_position(&self.in_flight) && is_one_record(&self.in_flight)),
-            halves_if_unavailable: result.is_err()
+            halves_if_unavailable: matches!(result, HandlerResponse::Failed(..))
                 && (options.halves_if_unavailable || deliveries.iter().any(Delivery::is_redelivery)),
             has_last_attempt: deliveries.iter().any(Delivery::is_last_attempt),
         };
-        let is_per_item = result.as_ref().is_ok_and(HandlerResponse::has_per_item_failures);
-        self.has_failed_alone = matches!(
-            result,
-            Ok(HandlerResponse::Failed(FailureClass::Nack(nack), _)) | Err((FailureClass::Nack(nack), _))
-                if nack != Nack::Unavailable
-        );
+        let is_per_item = result.has_per_item_failures();
+        self.has_failed_alone =
+            matches!(result, HandlerResponse::Failed(FailureClass::Nack(nack), _) if nack != Nack::Unavailable);
         let may_repeat = !info.can_halve && self.repeats < self.max_repeats && options.may_repeat;
         let action = match result {
-            Err((FailureClass::Nack(Nack::Retry(None)), _)) if may_repeat => {
+            HandlerResponse::Failed(FailureClass::Nack(Nack::Retry(None)), _) if may_repeat => {
                 self.repeats += 1;
                 BatchAction::RetryNow
             }

@@ -11,7 +11,7 @@ use std::{
 use pin_project::pin_project;
 use tokio::time::Instant;
 
-use super::{batch_failures::HandlerResult, sub_batches::SubBatches};
+use super::{batch_failures::HandlerResponse, sub_batches::SubBatches};
 use crate::{
     adapters::{batches::batch::Batch, calls::call_timeout::CallTimeout},
     config::timing::CLONE_RECHECK_INTERVAL,
@@ -22,12 +22,12 @@ use crate::{
 pub(super) struct Handler<F, Fut: Future> {
     call: F,
     /// A pointer keeps the result's type parameters, which only inference can choose, out of the step's type.
-    interpret: fn(Fut::Output) -> HandlerResult,
+    interpret: fn(Fut::Output) -> HandlerResponse,
     pub(super) timeout: Option<Duration>,
 }
 
 impl<F, Fut: Future> Handler<F, Fut> {
-    pub(super) fn new(call: F, interpret: fn(Fut::Output) -> HandlerResult) -> Self {
+    pub(super) fn new(call: F, interpret: fn(Fut::Output) -> HandlerResponse) -> Self {
         Self { call, interpret, timeout: None }
     }
 
@@ -64,7 +64,7 @@ pub(super) struct HandlerCall<T, Fut: Future> {
     future: Option<Fut>,
     // `None` once the call is over and the batch has been returned.
     sub_batches: Option<SubBatches<T>>,
-    interpret: fn(Fut::Output) -> HandlerResult,
+    interpret: fn(Fut::Output) -> HandlerResponse,
     timeout: Option<CallTimeout>,
     has_succeeded: bool,
     timer: Timer,

@@ -20,7 +20,7 @@ use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use super::{
-    batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse, HandlerResult},
+    batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse},
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
     current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, report_success, sink_stores_position},
     item_queue::ItemQueue,
@@ -428,9 +428,9 @@ impl<T> SubBatches<T> {
 
     /// Decides how to act on the handler's result, and stores that action for [`settle_call`](Self::settle_call).
     /// Returns whether at least one record succeeded.
-    pub(super) fn on_handler_result(&mut self, result: HandlerResult) -> bool {
+    pub(super) fn on_handler_result(&mut self, result: HandlerResponse) -> bool {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.call.sub_batch().is_trial) {
-            trials.request(if let Ok(HandlerResponse::Settle(_, trial)) = &result { *trial } else { None });
+            trials.request(if let HandlerResponse::Settle(_, trial) = &result { *trial } else { None });
         }
         // A new batch that is `unavailable` is halved once, because nacked records are not redelivered after a `take`.
         // With `in_order` this is unnecessary, since failed records stay here for their retry.
@@ -447,14 +447,14 @@ impl<T> SubBatches<T> {
             resume_unwind(panic)
         };
         let reason = panic_reason(first, self.call.sub_batch().deliveries.last(), panic);
-        self.on_handler_result(Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason)));
+        self.on_handler_result(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason));
     }
 
     /// Records that the current call was cancelled because it took longer than `limit`, which counts as a failure of
     /// the whole call.
     pub(super) fn on_timeout(&mut self, limit: Duration) {
         let (class, reason) = timeout_failure(limit);
-        self.on_handler_result(Ok(HandlerResponse::Failed(class, reason)));
+        self.on_handler_result(HandlerResponse::Failed(class, reason));
         self.call.last_result = CallResultKind::TimedOut;
     }
 

@@ -190,19 +190,19 @@ impl WriteLoopState {
 
     /// Records a failed transaction with `items` items, and carries out the action that `choose_recovery` selects.
     ///
-    /// Returns the handler's result for the batch. `Err` makes the adapter halve the batch, or count an attempt if the
-    /// batch is a single record.
+    /// Returns the handler's result for the batch. A failure of the class `Nack` makes the adapter halve the batch, or
+    /// count an attempt if the batch is a single record.
     fn on_failure(
         &mut self,
         shard: &ShardHandle,
         attempt: &TransactionAttempt,
         items: usize,
         FailedWrite { failure, phase }: FailedWrite,
-    ) -> Result<HandlerResponse, NackReason> {
+    ) -> HandlerResponse {
         let (mut fault, mut reason, started_count) = (failure.fault, failure.reason(), self.started_count);
         // An overload is no evidence about the records, so it must not reset the batch's failure count.
         if let FaultKind::Overloaded(retry_after) = fault {
-            return Ok(HandlerResponse::Failed(FailureClass::Overloaded(retry_after), reason));
+            return HandlerResponse::Failed(FailureClass::Overloaded(retry_after), reason);
         }
         if fault == FaultKind::Conflict {
             self.throttle.on_conflict(attempt.number, started_count, Instant::now());
@@ -227,19 +227,19 @@ impl WriteLoopState {
             fault,
             RecoveryContext { is_single_record, history, has_written, has_max_attempts },
         ) {
-            RecoveryAction::HalveOrCountAttempt if fault == FaultKind::Panicked => {
-                return Ok(HandlerResponse::Failed(FailureClass::Nack(Nack::Panicked), reason));
+            RecoveryAction::HalveOrCountAttempt => {
+                let nack = if fault == FaultKind::Panicked { Nack::Panicked } else { Nack::Retry(None) };
+                return HandlerResponse::Failed(FailureClass::Nack(nack), reason);
             }
-            RecoveryAction::HalveOrCountAttempt => return Err(reason),
             RecoveryAction::Reject => {
                 shard.clear_sink_denied();
                 let mut rejected = BatchFailures::none();
                 (0..items).for_each(|part| rejected.reject(part, &reason));
-                return Ok(rejected.into());
+                return rejected.into();
             }
             RecoveryAction::RetryNow => {
                 shard.on_call_failure(&reason);
-                return Ok(HandlerResponse::RetryNow);
+                return HandlerResponse::RetryNow;
             }
             RecoveryAction::RetryLater(trial) => trial,
             RecoveryAction::RetryAndAlert(trial) => {
@@ -260,7 +260,7 @@ impl WriteLoopState {
                 None
             }
         };
-        Ok(HandlerResponse::Settle(BatchFailures::unavailable(&reason), trial))
+        HandlerResponse::Settle(BatchFailures::unavailable(&reason), trial)
     }
 
     fn log_advice_once(&mut self, shard: &ShardHandle, fault: FaultKind, reason: &NackReason) {
@@ -310,16 +310,18 @@ where
         let started = lock(state).start_write(batch, sink_handle);
         let (shard, position, attempt, transaction) = match started {
             Ok((write, attempt)) => (write.shard.clone(), write.position.clone(), attempt, transact(write)),
-            Err(call_result) => return std::future::ready(Ok(call_result.into())).left_future(),
+            Err(call_result) => return std::future::ready(HandlerResponse::from(call_result)).left_future(),
         };
         let call_result = move |outcome: Result<(), FailedWrite>| match outcome {
             Ok(()) => {
                 lock(state).on_success(&shard, &attempt, (!is_trial).then_some(position));
-                Ok(BatchFailures::none().into())
+                HandlerResponse::from(BatchFailures::none())
             }
             Err(failure) if !is_trial => lock(state).on_failure(&shard, &attempt, items, failure),
-            Err(FailedWrite { failure, .. }) if failure.fault.may_be_row_error() => Err(failure.reason()),
-            Err(FailedWrite { failure, .. }) => Ok(BatchFailures::unavailable(failure.reason()).into()),
+            Err(FailedWrite { failure, .. }) if failure.fault.may_be_row_error() => {
+                HandlerResponse::Failed(FailureClass::Nack(Nack::Retry(None)), failure.reason())
+            }
+            Err(FailedWrite { failure, .. }) => BatchFailures::unavailable(failure.reason()).into(),
         };
         transaction.map(call_result).right_future()
     };
