@@ -28,14 +28,6 @@ pub(super) enum CallResultKind {
     TimedOut,
 }
 
-/// What a batch allows after a failed call, besides the usual halving.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct FailureOptions {
-    pub(super) halves_if_unavailable: bool,
-    /// Whether a call that cannot be halved may be repeated without using an attempt.
-    pub(super) may_repeat: bool,
-}
-
 /// Who has the sub-batch of a call that has ended.
 pub(super) enum Reclaimed<T> {
     Owned(BatchAction, Batch<T>),
@@ -92,20 +84,20 @@ impl<T> CurrentCall<T> {
     }
 
     /// Decides how to act on the handler's result. Returns whether at least one record succeeded.
-    pub(super) fn finish(&mut self, result: HandlerResponse, options: FailureOptions) -> bool {
+    pub(super) fn finish(&mut self, result: HandlerResponse, halves_if_unavailable: bool) -> bool {
         let deliveries = &self.in_flight.deliveries;
         let info = SubBatchInfo {
             len: deliveries.len(),
             can_halve: deliveries.len() > 1
                 && !(sink_stores_position(&self.in_flight) && is_one_record(&self.in_flight)),
             halves_if_unavailable: matches!(result, HandlerResponse::Failed(..))
-                && (options.halves_if_unavailable || deliveries.iter().any(Delivery::is_redelivery)),
+                && (halves_if_unavailable || deliveries.iter().any(Delivery::is_redelivery)),
             has_last_attempt: deliveries.iter().any(Delivery::is_last_attempt),
         };
         let is_per_item = result.has_per_item_failures();
         self.has_failed_alone =
             matches!(result, HandlerResponse::Failed(FailureClass::Nack(nack), _) if nack != Nack::Unavailable);
-        let may_repeat = !info.can_halve && self.repeats < self.max_repeats && options.may_repeat;
+        let may_repeat = !info.can_halve && self.repeats < self.max_repeats;
         let action = match result {
             HandlerResponse::Failed(FailureClass::Nack(Nack::Retry(None)), _) if may_repeat => {
                 self.repeats += 1;

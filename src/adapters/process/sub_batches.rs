@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::{
     batch_failures::{BatchAction, BatchItemOutcome, HandlerResponse},
     batch_overload::{BatchOverload, SinkAcceptance, SinkCapacity},
-    current_call::{CallResultKind, CurrentCall, FailureOptions, Reclaimed, report_success, sink_stores_position},
+    current_call::{CallResultKind, CurrentCall, Reclaimed, report_success, sink_stores_position},
     item_queue::ItemQueue,
     search::{Search, SearchEvent, SearchHistory},
     trials::{TrialOutcome, TrialScheduler, TrialStrategy},
@@ -238,8 +238,10 @@ impl<T> SubBatches<T> {
             self.queued = ItemQueue::default();
             return SubBatchStep::Done;
         };
-        // A repeat uses no attempt, so it would exceed a limit on them.
-        let max_repeats = if first.handle().settings().retries.has_attempt_limit() { 0 } else { history.repeats() };
+        // A repeat uses no attempt, so it would exceed a limit on them. A built-in sink tells a row's error from a
+        // passing fault itself.
+        let may_repeat = self.trials.is_none() && !first.handle().settings().retries.has_attempt_limit();
+        let max_repeats = if may_repeat { history.repeats() } else { 0 };
         let size = self.retried_items.unwrap_or_else(|| self.search.max_items(history));
         let mut len =
             self.queued.call_len(size.min(max_items).min(self.overload.max_items(capacity)), history.max_retries());
@@ -435,8 +437,7 @@ impl<T> SubBatches<T> {
         // A new batch that is `unavailable` is halved once, because nacked records are not redelivered after a `take`.
         // With `in_order` this is unnecessary, since failed records stay here for their retry.
         let is_first = !self.is_halved && self.ordered_sink.is_none();
-        // A built-in sink tells a row's error from a passing fault itself.
-        self.call.finish(result, FailureOptions { halves_if_unavailable: is_first, may_repeat: self.trials.is_none() })
+        self.call.finish(result, is_first)
     }
 
     /// Treats a panic in the handler as a failure of the whole call, or rethrows the panic if it is fatal (A15).
