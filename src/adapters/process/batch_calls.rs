@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{
     batch_overload::SinkCapacity,
     halving::HalvingThrottle,
-    handler_call::{FinishedCall, Handler},
+    handler_call::Handler,
     search::SearchHistory,
     sub_batches::{SubBatchStep, SubBatches},
 };
@@ -45,11 +45,11 @@ impl<T, F, Fut: Future> BatchCalls<T, F, Fut> {
         Self { handler, id: StepId::unique(), sink_id: SinkId::unique(), capacity, halving, retries: Retries::new() }
     }
 
-    /// Records what a call has shown about the sink.
-    pub(super) fn on_call_ended(&mut self, call: &FinishedCall<T>) {
-        self.retries.on_call_result(call.has_succeeded);
+    /// Records what the last call of `batch` has shown about the sink.
+    pub(super) fn on_call_ended(&mut self, batch: &SubBatches<T>) {
+        self.retries.on_call_result(batch.has_succeeded());
         // A sink that rejects a row is not down. Otherwise a run of rejected rows would take ten times as long.
-        if call.has_succeeded || call.sub_batches.has_rejected() {
+        if batch.has_succeeded() || batch.has_rejected() {
             self.halving = HalvingThrottle::default();
         }
     }

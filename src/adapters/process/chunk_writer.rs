@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use super::{
     batch_calls::{AfterCall, BatchCalls},
     chunk::{Chunk, ChunkKind, ChunkProgress},
-    handler_call::{FinishedCall, Handler, HandlerCall},
+    handler_call::{Handler, HandlerCall},
     item_queue::ItemQueue,
     search::SearchHistory,
     shard_gate::{Generation, ShardGate},
@@ -329,15 +329,17 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
     /// delay: the caller must set one for [`due_at`](Self::due_at).
     pub(super) fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<WriterEvent> {
         let finished = match &mut self.state {
-            WriterState::Calling { call, .. } => ready!(poll_scope::with_cleared_scope(|| call.as_mut().poll(cx))),
+            WriterState::Calling { call, .. } => {
+                Some(ready!(poll_scope::with_cleared_scope(|| call.as_mut().poll(cx))))
+            }
             WriterState::Delayed(delayed) if delayed.until <= Instant::now() => None,
             WriterState::Delayed(_) | WriterState::Idle => return Poll::Pending,
         };
         let now = Instant::now();
         Poll::Ready(match (mem::replace(&mut self.state, WriterState::Idle), finished) {
-            (WriterState::Calling { progress, started_at, .. }, Some(call)) => {
-                self.calls.on_call_ended(&call);
-                let FinishedCall { sub_batches, has_succeeded } = call;
+            (WriterState::Calling { progress, started_at, .. }, Some(sub_batches)) => {
+                self.calls.on_call_ended(&sub_batches);
+                let has_succeeded = sub_batches.has_succeeded();
                 self.last_failure = (!has_succeeded).then(|| now - started_at);
                 if has_succeeded {
                     self.turns.on_success();

@@ -42,6 +42,8 @@ pub(super) struct CurrentCall<T> {
     /// The sub-batch of the current call, which is shared with the handler.
     in_flight: Arc<Batch<T>>,
     pub(super) last_result: CallResultKind,
+    /// Whether at least one item of the last call succeeded.
+    pub(super) has_succeeded: bool,
     /// Whether the last call would have been halved if it had had more items.
     pub(super) has_failed_alone: bool,
     /// Whether the last call was for items that had failed alone before.
@@ -59,6 +61,7 @@ impl<T> CurrentCall<T> {
         Self {
             in_flight: Arc::default(),
             last_result: CallResultKind::WholeCall,
+            has_succeeded: false,
             has_failed_alone: false,
             is_lone_retry: false,
             repeats: 0,
@@ -83,8 +86,8 @@ impl<T> CurrentCall<T> {
         Arc::clone(&self.in_flight)
     }
 
-    /// Decides how to act on the handler's result. Returns whether at least one record succeeded.
-    pub(super) fn finish(&mut self, result: HandlerResponse, halves_if_unavailable: bool) -> bool {
+    /// Decides how to act on the handler's result.
+    pub(super) fn finish(&mut self, result: HandlerResponse, halves_if_unavailable: bool) {
         let deliveries = &self.in_flight.deliveries;
         let info = SubBatchInfo {
             len: deliveries.len(),
@@ -112,7 +115,8 @@ impl<T> CurrentCall<T> {
         } else {
             CallResultKind::WholeCall
         };
-        self.pending_action.insert((action, Instant::now() + BATCH_CLONE_TIMEOUT)).0.has_succeeded()
+        self.has_succeeded = action.has_succeeded();
+        self.pending_action = Some((action, Instant::now() + BATCH_CLONE_TIMEOUT));
     }
 
     /// Takes the sub-batch back from the handler. Returns `None` if no call has ended. If the handler keeps its clone

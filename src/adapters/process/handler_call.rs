@@ -47,7 +47,6 @@ impl<F, Fut: Future> Handler<F, Fut> {
             sub_batches: Some(sub_batches),
             interpret: self.interpret,
             timeout: self.timeout.map(CallTimeout::started),
-            has_succeeded: false,
             timer: Timer::default(),
             _watch: watch,
         }
@@ -55,7 +54,7 @@ impl<F, Fut: Future> Handler<F, Fut> {
 }
 
 /// A running handler call, together with the batch that it belongs to. The future catches panics, applies the timeout,
-/// and settles the call's records.
+/// settles the call's records, and returns the batch.
 #[pin_project]
 pub(super) struct HandlerCall<T, Fut: Future> {
     // The handler's future, or `None` once it has finished. Declared first so that it is dropped first, because
@@ -66,22 +65,16 @@ pub(super) struct HandlerCall<T, Fut: Future> {
     sub_batches: Option<SubBatches<T>>,
     interpret: fn(Fut::Output) -> HandlerResponse,
     timeout: Option<CallTimeout>,
-    has_succeeded: bool,
     timer: Timer,
     _watch: Option<WatchedCalls>,
 }
 
-pub(super) struct FinishedCall<T> {
-    pub(super) sub_batches: SubBatches<T>,
-    /// Whether at least one item of the call succeeded.
-    pub(super) has_succeeded: bool,
-}
-
 impl<T, Fut: Future> Future for HandlerCall<T, Fut> {
-    type Output = Option<FinishedCall<T>>;
+    type Output = SubBatches<T>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
+        let Some(sub_batches) = this.sub_batches.as_mut() else { return Poll::Pending };
         if let Some(future) = this.future.as_mut().as_pin_mut() {
             let poll_handler = || match this.timeout.as_mut() {
                 Some(timeout) => timeout.poll(future, cx),
@@ -92,25 +85,20 @@ impl<T, Fut: Future> Future for HandlerCall<T, Fut> {
                 Err(panic) => Err(panic),
             };
             this.future.set(None);
-            match (this.sub_batches.as_mut(), result) {
+            match result {
                 // This consumes the result, which may hold a clone of the batch.
-                (Some(sub_batches), Ok(Ok(result))) => {
-                    *this.has_succeeded = sub_batches.on_handler_result((this.interpret)(result));
-                }
-                (Some(sub_batches), Ok(Err(limit))) => sub_batches.on_timeout(limit),
-                (Some(sub_batches), Err(panic)) => sub_batches.on_panic(panic),
-                (None, _) => {}
+                Ok(Ok(result)) => sub_batches.on_handler_result((this.interpret)(result)),
+                Ok(Err(limit)) => sub_batches.on_timeout(limit),
+                Err(panic) => sub_batches.on_panic(panic),
             }
         }
-        while let Some(delay) = this.sub_batches.as_mut().and_then(SubBatches::settle_call)
+        while let Some(delay) = sub_batches.settle_call()
             // Wait here only briefly for another task to drop its clone of the batch. A longer wait is not part of the
             // call, and is left to the batch's next step.
             && delay <= CLONE_RECHECK_INTERVAL
         {
             ready!(this.timer.poll(Instant::now() + delay, cx));
         }
-        Poll::Ready(
-            this.sub_batches.take().map(|sub_batches| FinishedCall { sub_batches, has_succeeded: *this.has_succeeded }),
-        )
+        this.sub_batches.take().map_or(Poll::Pending, Poll::Ready)
     }
 }

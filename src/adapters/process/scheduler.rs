@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     batch_calls::{AfterCall, BatchCalls},
-    handler_call::{FinishedCall, Handler, HandlerCall},
+    handler_call::{Handler, HandlerCall},
     search::SearchHistory,
     sub_batches::{SubBatchStep, SubBatches, WriteLimits},
 };
@@ -194,17 +194,17 @@ where
 
     /// Records the result of a finished call, and advances its batch. After a success, a batch that the sink has been
     /// refusing for a long time may be retried first, so that new batches cannot starve it.
-    pub(super) fn finish_call(&mut self, call: FinishedCall<T>, now: Instant) {
-        self.calls.on_call_ended(&call);
+    pub(super) fn finish_call(&mut self, sub_batches: SubBatches<T>, now: Instant) {
+        self.calls.on_call_ended(&sub_batches);
         // Paced batches already take turns, and an early retry would cost a batch its place.
-        if call.has_succeeded
+        if sub_batches.has_succeeded()
             && self.calls.capacity.pacer.items_per_turn().is_none()
             && let Some((other, mut refused)) = self.refused.pop_early(now)
         {
             refused.on_early_retry(now);
             self.retry_refused(other, refused, now);
         }
-        self.advance(call.sub_batches.first_shard, call.sub_batches);
+        self.advance(sub_batches.first_shard, sub_batches);
     }
 
     /// Retries a batch that an overloaded sink has refused, in the slot that the batch has kept.

@@ -185,6 +185,11 @@ impl<T> SubBatches<T> {
         self.call.is_unsettled()
     }
 
+    /// Returns whether at least one item of the last call succeeded.
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.call.has_succeeded
+    }
+
     pub(super) fn has_rejected(&self) -> bool {
         self.call.last_result == CallResultKind::Rejection
     }
@@ -429,15 +434,14 @@ impl<T> SubBatches<T> {
     }
 
     /// Decides how to act on the handler's result, and stores that action for [`settle_call`](Self::settle_call).
-    /// Returns whether at least one record succeeded.
-    pub(super) fn on_handler_result(&mut self, result: HandlerResponse) -> bool {
+    pub(super) fn on_handler_result(&mut self, result: HandlerResponse) {
         if let Some(trials) = self.trials.as_mut().filter(|_| !self.call.sub_batch().is_trial) {
             trials.request(if let HandlerResponse::Settle(_, trial) = &result { *trial } else { None });
         }
         // A new batch that is `unavailable` is halved once, because nacked records are not redelivered after a `take`.
         // With `in_order` this is unnecessary, since failed records stay here for their retry.
         let is_first = !self.is_halved && self.ordered_sink.is_none();
-        self.call.finish(result, is_first)
+        self.call.finish(result, is_first);
     }
 
     /// Treats a panic in the handler as a failure of the whole call, or rethrows the panic if it is fatal (A15).
