@@ -41,11 +41,10 @@ pub(super) struct BatchScheduler<T, F, Fut: Future> {
     /// shard's next batch for a trial.
     busy_shards: HashSet<usize>,
     pub(super) running: FuturesUnordered<HandlerCall<T, Fut>>,
-    /// The batches that wait for their next call without a slot, each with its shard's serial number.
-    delayed: WaitQueue<(usize, SubBatches<T>)>,
-    /// The batches that an overloaded sink has refused, each with its shard's serial number. They keep their slots
-    /// during the backoff.
-    refused: WaitQueue<(usize, SubBatches<T>)>,
+    /// The batches that wait for their next call without a slot.
+    delayed: WaitQueue<SubBatches<T>>,
+    /// The batches that an overloaded sink has refused. They keep their slots during the backoff.
+    refused: WaitQueue<SubBatches<T>>,
     /// The shards in which a record had to be nacked under `in_order`, each with that record. Later batches of the same
     /// generation must not start.
     blocked_shards: HashMap<usize, RecordKey>,
@@ -127,19 +126,16 @@ where
         }
         self.blocked_shards.remove(&key.shard);
         self.busy_shards.insert(key.shard);
-        let batch = match self.delayed.take_if(|(shard, _)| *shard == key.shard) {
-            Some((_, mut sub_batches)) => match sub_batches.append(batch) {
-                Ok(()) => return self.advance(key.shard, sub_batches),
+        let batch = match self.delayed.take_if(|delayed| delayed.first_shard == key.shard) {
+            Some(mut sub_batches) => match sub_batches.append(batch) {
+                Ok(()) => return self.advance(sub_batches),
                 Err(batch) => batch,
             },
             None => batch,
         };
         let is_ordered = self.is_in_order || batch.deliveries.iter().any(Delivery::is_resequenced);
         let ordered_sink = is_ordered.then_some(self.calls.sink_id);
-        self.advance(
-            key.shard,
-            SubBatches::new(batch, self.calls.id, ordered_sink, self.builtin_sink_limits.is_some()),
-        );
+        self.advance(SubBatches::new(batch, self.calls.id, ordered_sink, self.builtin_sink_limits.is_some()));
     }
 
     /// Returns whether the batch that starts with `first` may be taken.
@@ -149,21 +145,21 @@ where
 
     /// Settles the batch's last call, and takes the next step: calls the handler with the next sub-batch, queues the
     /// batch until a delay or backoff has elapsed, or frees the shard for its next batch.
-    fn advance(&mut self, shard: usize, mut sub_batches: SubBatches<T>) {
-        let now = Instant::now();
+    fn advance(&mut self, mut sub_batches: SubBatches<T>) {
+        let (shard, now) = (sub_batches.first_shard, Instant::now());
         let history = self.histories.entry(shard).or_default();
         let (after_call, history) = (self.calls.finish(&mut sub_batches, history, now), *history);
         let max_items = self.limits().max_items;
         let step = match after_call {
             AfterCall::Refused(delay) => {
-                return self.refused.push((shard, sub_batches), delay.until, Some(delay.early_retry_at), now);
+                return self.refused.push(sub_batches, delay.until, Some(delay.early_retry_at), now);
             }
             AfterCall::Held(until) => Err(until),
             AfterCall::Ready { .. } if !self.has_free_slot() && !sub_batches.is_leaving() => Err(now),
             AfterCall::Ready { .. } => self.calls.next_step(&mut sub_batches, max_items, &history, now),
         };
         match step {
-            Err(until) => self.delayed.push((shard, sub_batches), until, None, now),
+            Err(until) => self.delayed.push(sub_batches, until, None, now),
             Ok(SubBatchStep::Call(sub_batch)) => {
                 let first = sub_batch.deliveries.first().filter(|_| self.calls.handler.timeout.is_none());
                 let watch = first.map(|first| WatchedCalls::new(first.handle(), false));
@@ -173,10 +169,10 @@ where
                 if sub_batches.wants_later_records(max_items) {
                     self.busy_shards.remove(&shard);
                 }
-                self.delayed.push((shard, sub_batches), now + delay, None, now);
+                self.delayed.push(sub_batches, now + delay, None, now);
             }
             Ok(SubBatchStep::AwaitEarlier(until)) => {
-                self.delayed.push((shard, sub_batches), until, None, now);
+                self.delayed.push(sub_batches, until, None, now);
                 self.shards_awaiting_earlier.push(shard);
             }
             Ok(SubBatchStep::Done) => {
@@ -199,18 +195,18 @@ where
         // Paced batches already take turns, and an early retry would cost a batch its place.
         if sub_batches.has_succeeded()
             && self.calls.capacity.pacer.items_per_turn().is_none()
-            && let Some((other, mut refused)) = self.refused.pop_early(now)
+            && let Some(mut refused) = self.refused.pop_early(now)
         {
             refused.on_early_retry(now);
-            self.retry_refused(other, refused, now);
+            self.retry_refused(refused, now);
         }
-        self.advance(sub_batches.first_shard, sub_batches);
+        self.advance(sub_batches);
     }
 
     /// Retries a batch that an overloaded sink has refused, in the slot that the batch has kept.
-    fn retry_refused(&mut self, shard: usize, mut sub_batches: SubBatches<T>, now: Instant) {
+    fn retry_refused(&mut self, mut sub_batches: SubBatches<T>, now: Instant) {
         sub_batches.recheck_refused(now);
-        self.advance(shard, sub_batches);
+        self.advance(sub_batches);
     }
 
     /// Nacks the waiting records of shards that are leaving, and resumes the refused batches, failed parts and delayed
@@ -222,11 +218,11 @@ where
         if self.recheck_at.take_if(|at| *at <= now).is_some() {
             batches.as_mut().nack_leaving();
         }
-        let ends_early = |(_, sub_batches): &mut (usize, SubBatches<T>)| !sub_batches.recheck_refused(now);
-        while let Some((shard, sub_batches)) =
+        let ends_early = |sub_batches: &mut SubBatches<T>| !sub_batches.recheck_refused(now);
+        while let Some(sub_batches) =
             self.refused.pop(now, |end| Some(self.calls.capacity.pacer.retry_time(end)), ends_early)
         {
-            self.retry_refused(shard, sub_batches, now);
+            self.retry_refused(sub_batches, now);
         }
         while let Some((due, ())) = self.calls.retries.pop(true, now) {
             if let Some(part) = due {
@@ -235,10 +231,10 @@ where
         }
         loop {
             let has_slot = self.has_free_slot();
-            let due = self.delayed.pop(now, |until| has_slot.then_some(until), |(_, batch)| batch.is_leaving());
-            let Some((shard, sub_batches)) = due else { break };
-            self.busy_shards.insert(shard);
-            self.advance(shard, sub_batches);
+            let due = self.delayed.pop(now, |until| has_slot.then_some(until), |batch| batch.is_leaving());
+            let Some(sub_batches) = due else { break };
+            self.busy_shards.insert(sub_batches.first_shard);
+            self.advance(sub_batches);
         }
         self.shards_awaiting_earlier.drain(..).for_each(|shard| batches.as_mut().lift_backpressure(shard));
     }
