@@ -110,21 +110,22 @@ pub(super) enum BatchAction {
 }
 
 impl BatchAction {
+    /// Returns the outcome of each item, or none if the items get another call.
+    fn outcomes(&self) -> &[BatchItemOutcome] {
+        if let Self::Settle(outcomes) = self { outcomes } else { &[] }
+    }
+
     pub(super) fn has_succeeded(&self) -> bool {
-        matches!(self, Self::Settle(item_outcomes) if item_outcomes.contains(&BatchItemOutcome::Done))
+        self.outcomes().contains(&BatchItemOutcome::Done)
     }
 
     /// Interprets this action as the outcome of a trial. A success shows that the sink works, and an unavailable sink
     /// is `Inconclusive`. Anything else is `TrialOutcome::RecordFailed`: the record of the trial was not accepted
     /// either.
     pub(super) fn trial_outcome(&self) -> TrialOutcome {
-        match self {
+        match self.outcomes() {
             _ if self.has_succeeded() => TrialOutcome::Succeeded,
-            Self::Settle(item_outcomes)
-                if matches!(item_outcomes[..], [BatchItemOutcome::Failed(Nack::Unavailable, _), ..]) =>
-            {
-                TrialOutcome::Inconclusive
-            }
+            [BatchItemOutcome::Failed(Nack::Unavailable, _), ..] => TrialOutcome::Inconclusive,
             _ => TrialOutcome::RecordFailed,
         }
     }
@@ -132,20 +133,13 @@ impl BatchAction {
     /// Returns whether the sink refused at least one record as overloaded. If so, and another task still holds a clone
     /// of the batch, the step keeps waiting for that clone, because dropping the refused records would use an attempt.
     pub(super) fn is_overloaded(&self) -> bool {
-        matches!(
-            self,
-            Self::Settle(outcomes) if outcomes.iter().any(|item| matches!(item, BatchItemOutcome::Overloaded(..)))
-        )
+        self.outcomes().iter().any(|item| matches!(item, BatchItemOutcome::Overloaded(..)))
     }
 
     /// Returns whether the handler rejected at least one record. A sink that rejects a record is not down, so
     /// `process_chunks` then resets its halving throttle.
     pub(super) fn has_rejected(&self) -> bool {
-        matches!(
-            self,
-            Self::Settle(outcomes)
-                if outcomes.iter().any(|item| matches!(item, BatchItemOutcome::Failed(Nack::Reject, _)))
-        )
+        self.outcomes().iter().any(|item| matches!(item, BatchItemOutcome::Failed(Nack::Reject, _)))
     }
 
     /// Returns whether at least one record did not succeed. Under `in_order`, the step then keeps waiting for any clone
