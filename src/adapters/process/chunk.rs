@@ -78,7 +78,7 @@ impl<T> Chunk<T> {
 
     /// Returns the only generation that the search still suspects, if it is only one. Halving sorts the rows by shard.
     pub(super) fn suspected_generation(&self) -> Option<Generation> {
-        let rows = self.sub_batches.queued().items();
+        let rows = self.sub_batches.queued.items();
         let (first, last) = rows.front().zip(rows.get(self.sub_batches.search().suspects() - 1))?;
         first.handle().shares_generation(last.handle()).then(|| generation(first.handle()))
     }
@@ -89,7 +89,7 @@ impl<T> Chunk<T> {
             self.sub_batches.filter_queued(|rows| gate.admit_begun(rows));
             self.refresh_shards();
         }
-        let rows = self.sub_batches.queued_mut().items_mut();
+        let rows = self.sub_batches.queued.items_mut();
         while let Some(probe) = rows.pop_front_if(|row| row.is_outdated_probe() || row.is_probe_for_position_sink()) {
             if probe.is_outdated_probe() { probe.skip() } else { probe.stop_probe() }
         }
@@ -109,7 +109,7 @@ impl<T> Chunk<T> {
     /// Removes and returns the rows of the shards that need not wait with this chunk, because they have neither a
     /// failed row nor a row under suspicion. A refusal names no row, so a long one splits the shards in half.
     pub(super) fn take_bystanders(&mut self, now: Instant) -> Vec<Delivery<T>> {
-        let (failed, queued) = (self.sub_batches.failed_items(), self.sub_batches.queued().items());
+        let (failed, queued) = (self.sub_batches.failed_items(), self.sub_batches.queued.items());
         let suspects = if !failed.is_empty() {
             shards_of(failed.iter())
         } else if self.sub_batches.refused_for(now).is_none() {
@@ -130,13 +130,13 @@ impl<T> Chunk<T> {
         if self.sub_batches.refused_for(now).is_some() {
             self.sub_batches.filter_queued(take);
         } else {
-            self.sub_batches.queued_mut().filter(take);
+            self.sub_batches.queued.filter(take);
         }
         bystanders
     }
 
     fn refresh_shards(&mut self) {
-        let (failed, queued) = (self.sub_batches.failed_items(), self.sub_batches.queued().items());
+        let (failed, queued) = (self.sub_batches.failed_items(), self.sub_batches.queued.items());
         self.progress.shards = shards_of(failed.iter().chain(queued));
     }
 }

@@ -126,7 +126,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
     /// Returns whether a new chunk may start. Without a limit, a backlog in which every chunk has a bad row would all
     /// end up parked. The first chunk does not count, because it alone may exceed the limit.
     fn has_room(&self) -> bool {
-        let rows: usize = self.active_chunks().skip(1).map(|chunk| chunk.sub_batches.queued().items().len()).sum();
+        let rows: usize = self.active_chunks().skip(1).map(|chunk| chunk.sub_batches.queued.items().len()).sum();
         let refused = self.active_chunks().filter(|chunk| chunk.progress.kind == ChunkKind::Refused).count();
         rows < MAX_WAITING_ITEMS && refused < MAX_REFUSED_CHUNKS
     }
@@ -229,7 +229,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
         match chunk.progress.kind {
             // Lone rows need no search, so they can wait with the others that have arrived meanwhile.
             ChunkKind::Retries => {
-                let mut arrived = mem::replace(&mut self.lone_rows, mem::take(chunk.sub_batches.queued_mut()));
+                let mut arrived = mem::replace(&mut self.lone_rows, mem::take(&mut chunk.sub_batches.queued));
                 self.lone_rows.count_bytes();
                 arrived.items_mut().drain(..).for_each(|row| self.lone_rows.push(row));
                 return WriterState::Idle;
@@ -238,7 +238,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
             ChunkKind::Failed | ChunkKind::Refused => {}
         }
         chunk.take_bystanders(now).into_iter().for_each(|row| self.gate.hold(row));
-        chunk.sub_batches.queued_mut().count_bytes();
+        chunk.sub_batches.queued.count_bytes();
         self.parked.push_back(WaitingChunk { chunk, until });
         WriterState::Idle
     }
@@ -258,7 +258,7 @@ impl<T, F, Fut: Future> ChunkWriter<T, F, Fut> {
 
     /// Returns whether a new chunk has fewer rows left than the sink is known to take in a call.
     fn is_short_remainder(&self, chunk: &Chunk<T>) -> bool {
-        let rows = chunk.sub_batches.queued().items().len();
+        let rows = chunk.sub_batches.queued.items().len();
         chunk.progress.turn_since.is_none() && self.history.limit.fits().is_some_and(|fits| rows < fits)
     }
 }
@@ -399,7 +399,7 @@ impl<T, F: FnMut(Arc<Batch<T>>) -> Fut, Fut: Future> ChunkWriter<T, F, Fut> {
         }
         // The rows that a limit on the size has left over would waste a call, so they join the next chunk.
         if may_yield && has_called && self.is_short_remainder(&chunk) {
-            chunk.sub_batches.queued_mut().items_mut().drain(..).for_each(|row| self.gate.hold(row));
+            chunk.sub_batches.queued.items_mut().drain(..).for_each(|row| self.gate.hold(row));
         }
         match self.calls.next_step(&mut chunk.sub_batches, self.chunk_size, &self.history, now) {
             Err(until) => self.park(chunk, until, now),

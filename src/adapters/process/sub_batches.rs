@@ -77,7 +77,8 @@ pub(super) struct SubBatches<T> {
     retry: Option<(Batch<T>, Option<Duration>)>,
     /// When the most recent retry backoff ends.
     retry_at: Option<Instant>,
-    queued: ItemQueue<T>,
+    /// The waiting items. Remove items that may be under search only with [`filter_queued`](Self::filter_queued).
+    pub(super) queued: ItemQueue<T>,
     /// The number of failed items that have returned to the front of `queued`. No other item joins their call.
     retried_items: Option<usize>,
     /// The number of items at the front of `queued` that the sink refused in the last call.
@@ -156,15 +157,6 @@ impl<T> SubBatches<T> {
 
     pub(super) fn failed_items(&self) -> &[Delivery<T>] {
         self.retry.as_ref().map_or(&[], |(failed, _)| &failed.deliveries)
-    }
-
-    pub(super) fn queued(&self) -> &ItemQueue<T> {
-        &self.queued
-    }
-
-    /// Gives access to the waiting items, to remove items that are not being searched.
-    pub(super) fn queued_mut(&mut self) -> &mut ItemQueue<T> {
-        &mut self.queued
     }
 
     pub(super) fn filter_queued(&mut self, filter: impl FnOnce(&mut Vec<Delivery<T>>)) {
