@@ -290,14 +290,10 @@ impl<S, T, E> Batches<S, T, E> {
         self
     }
 
-    pub(super) fn with_grouping(mut self, grouping: Grouping) -> Self {
-        self.state.builder.grouping = grouping;
-        self
-    }
-
     /// Marks the stream as feeding a sink that processes a shard's resequenced batches one after another, and finishes
-    /// the retries of each batch before it takes the next.
+    /// the retries of each batch before it takes the next. Each batch then holds the records of a single shard.
     pub(super) fn mark_feeds_sink(&mut self) {
+        self.state.builder.grouping = Grouping::ByShard;
         self.state.resequencer.feeds_sink = true;
     }
 
