@@ -31,7 +31,7 @@ use self::{
     for_each::{ForEachChunk, TryForEachChunk},
 };
 use crate::{
-    delivery::step::{EndingNeeds, ShieldEnd, ShieldStart, StepInput, StepRole},
+    delivery::step::{EndingNeeds, StepInput, StepRole},
     error::KinesisError,
 };
 
@@ -89,8 +89,7 @@ pub trait ChunkStreamExt<T>: Stream<Item = T> + Sized {
     ///
     /// [`DeliveryStreamExt::batches`]: crate::DeliveryStreamExt::batches
     fn chunks_timeout(self, n: usize, timeout: Duration) -> ChunksTimeout<Self, T> {
-        let filler = ChunkFiller::new(n, timeout);
-        ChunksTimeout { source: self, filler, _shield_start: ShieldStart, _shield_end: ShieldEnd }
+        ChunksTimeout(ChunkFiller::new(self, n, timeout))
     }
 }
 
@@ -131,8 +130,7 @@ pub trait TryChunkStreamExt<T, E>: Stream<Item = Result<T, E>> + Sized {
     ///
     /// Polling panics outside of a tokio runtime.
     fn try_chunks_timeout(self, n: usize, timeout: Duration) -> TryChunksTimeout<Self, T, E> {
-        let filler = ChunkFiller::new(n, timeout);
-        TryChunksTimeout { source: self, filler, _shield_start: ShieldStart, _shield_end: ShieldEnd }
+        TryChunksTimeout(ChunkFiller::new(self, n, timeout))
     }
 }
 
@@ -141,19 +139,12 @@ impl<S: Stream<Item = Result<T, E>>, T, E> TryChunkStreamExt<T, E> for S {}
 /// The stream returned by [`chunks_timeout`](ChunkStreamExt::chunks_timeout). It is fused.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
-pub struct ChunksTimeout<S, T> {
-    _shield_start: ShieldStart,
-    // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
-    #[pin]
-    source: S,
-    filler: ChunkFiller<T, Infallible>,
-    _shield_end: ShieldEnd,
-}
+pub struct ChunksTimeout<S, T>(#[pin] ChunkFiller<S, T, Infallible>);
 
 impl<S, T> ChunksTimeout<S, T> {
     /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
-        &self.source
+        &self.0.source
     }
 
     /// Like [`try_for_each_chunk`](TryChunksTimeout::try_for_each_chunk), for items of any type and a function that
@@ -190,8 +181,8 @@ impl<S, T> ChunksTimeout<S, T> {
         Fut: Future<Output = ()>,
         S: Stream<Item = T>,
     {
-        let buffer = self.filler.into_buffer(StepInput::new(StepRole::Last), |never| match never {});
-        ForEachChunk::new(self.source, buffer, f)
+        let (source, buffer) = self.0.into_buffer(StepInput::new(StepRole::Last), |never| match never {});
+        ForEachChunk::new(source, buffer, f)
     }
 }
 
@@ -199,48 +190,35 @@ impl<S: Stream<Item = T>, T> Stream for ChunksTimeout<S, T> {
     type Item = Vec<T>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.project();
-        this.filler.poll_next(this.source, Ok, cx).map(|next| next.map(|Ok(chunk)| chunk))
+        self.project().0.poll_next(Ok, cx).map(|next| next.map(|Ok(chunk)| chunk))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.filler.size_hint(&self.source)
+        self.0.size_hint()
     }
 }
 
 impl<S: Stream<Item = T>, T> FusedStream for ChunksTimeout<S, T> {
     fn is_terminated(&self) -> bool {
-        self.filler.is_terminated()
+        self.0.is_terminated()
     }
 }
 
 impl<S: fmt::Debug, T> fmt::Debug for ChunksTimeout<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChunksTimeout")
-            .field("source", &self.source)
-            .field("n", &self.filler.chunk.max_items)
-            .field("timeout", &self.filler.chunk.timeout)
-            .field("held", &self.filler.chunk.len())
-            .finish_non_exhaustive()
+        self.0.fmt_as("ChunksTimeout", f)
     }
 }
 
 /// The stream returned by [`try_chunks_timeout`](TryChunkStreamExt::try_chunks_timeout). It is fused.
 #[must_use = "streams do nothing unless polled"]
 #[pin_project]
-pub struct TryChunksTimeout<S, T, E> {
-    _shield_start: ShieldStart,
-    // Declared first so that it is dropped first. Once the subscription is gone, dropping the items is no failure.
-    #[pin]
-    source: S,
-    filler: ChunkFiller<T, E>,
-    _shield_end: ShieldEnd,
-}
+pub struct TryChunksTimeout<S, T, E>(#[pin] ChunkFiller<S, T, E>);
 
 impl<S, T, E> TryChunksTimeout<S, T, E> {
     /// Returns the source stream, so that you can get its handles.
     pub fn get_ref(&self) -> &S {
-        &self.source
+        &self.0.source
     }
 
     /// Calls `f` for one chunk at a time, in order.
@@ -322,8 +300,8 @@ impl<S, T, E> TryChunksTimeout<S, T, E> {
     where
         S: Stream,
     {
-        let input = StepInput::for_ending(needs).with_length(self.source.size_hint().1);
-        (self.source, self.filler.into_buffer(input, identity))
+        let input = StepInput::for_ending(needs).with_length(self.0.source.size_hint().1);
+        self.0.into_buffer(input, identity)
     }
 }
 
@@ -331,29 +309,23 @@ impl<S: Stream<Item = Result<T, E>>, T, E> Stream for TryChunksTimeout<S, T, E> 
     type Item = Result<Vec<T>, E>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.project();
-        this.filler.poll_next(this.source, identity, cx)
+        self.project().0.poll_next(identity, cx)
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.filler.size_hint(&self.source)
+        self.0.size_hint()
     }
 }
 
 impl<S: Stream<Item = Result<T, E>>, T, E> FusedStream for TryChunksTimeout<S, T, E> {
     fn is_terminated(&self) -> bool {
-        self.filler.is_terminated()
+        self.0.is_terminated()
     }
 }
 
 impl<S: fmt::Debug, T, E> fmt::Debug for TryChunksTimeout<S, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TryChunksTimeout")
-            .field("source", &self.source)
-            .field("n", &self.filler.chunk.max_items)
-            .field("timeout", &self.filler.chunk.timeout)
-            .field("held", &self.filler.chunk.len())
-            .finish_non_exhaustive()
+        self.0.fmt_as("TryChunksTimeout", f)
     }
 }
 
