@@ -7,7 +7,6 @@ use std::{
     collections::VecDeque,
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use futures::Stream;
@@ -43,10 +42,6 @@ impl<T, E> ChunkBuffer<T, E> {
         }
     }
 
-    pub(in crate::adapters) fn timeout(&self) -> Duration {
-        self.open_chunk.timeout
-    }
-
     pub(in crate::adapters) fn chunk_size(&self) -> usize {
         self.open_chunk.max_items
     }
@@ -77,7 +72,7 @@ impl<T, E> ChunkBuffer<T, E> {
         yield_point: &mut YieldPoint,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let _linger_guard = poll_scope::linger(self.timeout());
+        let _linger_guard = poll_scope::linger(self.open_chunk.timeout);
         let requests = FlushRequests::from_now();
         loop {
             ready!(yield_point.poll_proceed(cx));
