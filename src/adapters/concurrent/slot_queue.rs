@@ -19,21 +19,14 @@ pub(super) struct SlotQueue<I> {
     new_items: VecDeque<I>,
     retries: VecDeque<I>,
     last_kind: ItemKind,
-    hold: FlowControlHold,
-    has_backpressure: bool,
+    /// Set while the shard is stopped.
+    backpressure: Option<FlowControlHold>,
 }
 
 impl<I> SlotQueue<I> {
     /// Creates the empty queue for one shard's items that wait for a slot.
     pub(super) fn new() -> Self {
-        let hold = FlowControlHold::default();
-        Self {
-            new_items: VecDeque::new(),
-            retries: VecDeque::new(),
-            last_kind: ItemKind::New,
-            hold,
-            has_backpressure: false,
-        }
+        Self { new_items: VecDeque::new(), retries: VecDeque::new(), last_kind: ItemKind::New, backpressure: None }
     }
 
     #[inline]
@@ -42,7 +35,7 @@ impl<I> SlotQueue<I> {
     }
 
     pub(super) fn has_backpressure(&self) -> bool {
-        self.has_backpressure
+        self.backpressure.is_some()
     }
 
     /// Queues an item that waits for a slot. New items and retries queue separately, so that they can alternate.
@@ -96,14 +89,12 @@ impl<I> SlotQueue<I> {
         prefetch: impl FnOnce() -> usize,
     ) {
         let waiting = self.new_items.len();
-        if self.has_backpressure {
+        if self.has_backpressure() {
             if waiting <= prefetch() {
-                self.hold.lift_backpressure();
-                self.has_backpressure = false;
+                self.backpressure = None;
             }
         } else if waiting > held_slots && waiting > held_slots + prefetch() {
-            self.hold.stop_shard(shard, stopped);
-            self.has_backpressure = true;
+            self.backpressure.get_or_insert_default().stop_shard(shard, stopped);
         }
     }
 }
