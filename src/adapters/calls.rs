@@ -39,7 +39,11 @@ use self::{
     refused_items::RefusedItems,
 };
 use super::{
-    concurrent::{KeyedExecutor, RetryBacklog, key_order::QueueBy, waiting::BusyQueue},
+    concurrent::{
+        KeyedExecutor, RetryBacklog,
+        key_order::QueueBy,
+        waiting::{BusyQueue, StartKind},
+    },
     retries::{Retries, should_skip_call},
 };
 use crate::{
@@ -384,7 +388,10 @@ impl<T, U, F: Clone, Fut: Future<Output = Called<T, U>>> RetryingCalls<T, F, Fut
         while let Some((due, (saved_attempts, queue))) = self.retries.pop(self.executor.dispatcher.has_slot(), now) {
             let retry_state = StepRetryState { saved_attempts: Some(saved_attempts), overload: None };
             match due {
-                Some(delivery) => self.executor.dispatcher.retry(delivery, retry_state, queue, &mut call),
+                Some(delivery) => {
+                    let start = StartKind::Retry(Box::new(retry_state), queue);
+                    self.executor.dispatcher.start_or_queue(delivery, start, &mut call);
+                }
                 None => self.executor.release_queue(queue),
             }
         }

@@ -117,7 +117,7 @@ impl<T, Fut> Dispatcher<T, Fut> {
         }
         let queue = match self.keys.assign_queue(&delivery) {
             Ok(Some(queue)) => queue,
-            Ok(None) => return self.accept_unqueued(delivery, f),
+            Ok(None) => return self.start_or_queue(delivery, StartKind::Keyless, f),
             Err(panicked) => return panicked.nack(delivery),
         };
         let shard = delivery.handle().clone();
@@ -132,28 +132,19 @@ impl<T, Fut> Dispatcher<T, Fut> {
         );
     }
 
-    /// Starts a delivery that waits in no key queue, or queues it for a slot if it cannot start immediately.
-    fn accept_unqueued(&mut self, delivery: Delivery<T>, f: &mut impl MakeFuture<T, Fut>) {
-        let shard = self.slots.register_shard(delivery.handle());
-        if self.can_start_immediately(shard) {
-            self.start(shard, delivery, StartKind::Keyless, f);
-        } else {
-            self.wait_for_slot(shard, SlotWaiter::new(delivery, StartKind::Keyless));
-        }
-    }
-
-    /// Retries a delivery that has kept its key queue busy. The future starts immediately if the delivery's shard may
-    /// take a slot and nothing else waits for one. Otherwise it queues, so that slow retries starve no other delivery.
-    pub(in crate::adapters) fn retry(
+    /// Starts a delivery that waits in no key queue: one without a key, or a retry. It starts immediately if its shard
+    /// may take a slot and nothing else waits for one. Otherwise it queues, so that slow retries starve no other
+    /// delivery.
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call would copy each delivery, and branch on a known `StartKind`")]
+    pub(in crate::adapters) fn start_or_queue(
         &mut self,
         delivery: Delivery<T>,
-        retry_state: StepRetryState,
-        queue: BusyQueue,
+        start: StartKind,
         f: &mut impl MakeFuture<T, Fut>,
     ) {
         let shard = self.slots.register_shard(delivery.handle());
-        let start = StartKind::Retry(Box::new(retry_state), queue);
-        if self.slots.can_acquire(shard) && self.slots.waiting() == 0 {
+        if self.can_start_immediately(shard) {
             self.start(shard, delivery, start, f);
         } else {
             self.wait_for_slot(shard, SlotWaiter::new(delivery, start));

@@ -47,7 +47,7 @@ impl<T> KeyWaiter<T> {
 }
 
 /// How a delivery relates to the key queues when its future starts.
-pub(super) enum StartKind {
+pub(in crate::adapters) enum StartKind {
     Keyless,
     /// The delivery's first future. The delivery has made the key queue with this ID busy.
     InQueue(u64),
