@@ -90,20 +90,18 @@ impl<T> WaitingJob<T> {
     }
 }
 
-/// A job that has started. `A` is the receiver for its results or, once the job has finished, an iterator over the
-/// results.
-struct StartedJob<A> {
-    results: A,
+/// The records of a job that has started.
+struct StartedJob {
     started_at: Instant,
     deliveries: Buffered<vec::IntoIter<Delivery<()>>>,
     /// One guard per record of a bounded read, because the records may come from several subscriptions.
-    open_reads: Vec<OpenReadGuard>,
+    _open_reads: Vec<OpenReadGuard>,
 }
 
 /// The decode jobs of one step, oldest first. Dropping this nacks their records.
 pub(super) struct DecodeJobs<T, U, F> {
-    finished: Option<StartedJob<vec::IntoIter<DecodeResult<U>>>>,
-    running: VecDeque<StartedJob<JobReceiver<U>>>,
+    finished: Option<(vec::IntoIter<DecodeResult<U>>, StartedJob)>,
+    running: VecDeque<(JobReceiver<U>, StartedJob)>,
     waiting: VecDeque<WaitingJob<T>>,
     /// The total number of records in all jobs.
     len: usize,
@@ -192,29 +190,19 @@ impl<T, U, F> DecodeJobs<T, U, F> {
             let mut deliveries = Buffered::new(job.deliveries.take().into_iter());
             deliveries.hold = mem::take(&mut job.deliveries.hold);
             let results = (self.spawn)(&self.decode, job.payloads);
-            self.running.push_back(StartedJob {
-                results,
-                started_at: Instant::now(),
-                deliveries,
-                open_reads: job.open_reads,
-            });
+            let started = StartedJob { started_at: Instant::now(), deliveries, _open_reads: job.open_reads };
+            self.running.push_back((results, started));
         }
     }
 
     /// Returns `Ready` once the oldest running job has finished, and makes its records available to [`pop`](Self::pop).
     /// Call this only after `pop` has returned `None`.
     pub(super) fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Some(oldest) = self.running.front_mut() else { return Poll::Pending };
+        let Some((receiver, _)) = self.running.front_mut() else { return Poll::Pending };
         // A runtime that is shutting down runs no jobs. `pop` nacks the records that have no result.
-        let results = ready!(oldest.results.poll_unpin(cx)).unwrap_or_default().into_iter();
+        let results = ready!(receiver.poll_unpin(cx)).unwrap_or_default().into_iter();
         self.size.record_consumed(results.len());
-        let oldest = self.running.pop_front();
-        self.finished = oldest.map(|StartedJob { started_at, deliveries, open_reads, .. }| StartedJob {
-            results,
-            started_at,
-            deliveries,
-            open_reads,
-        });
+        self.finished = self.running.pop_front().map(|(_, job)| (results, job));
         self.start_waiting();
         Poll::Ready(())
     }
@@ -222,11 +210,11 @@ impl<T, U, F> DecodeJobs<T, U, F> {
     /// Returns the next decoded record of the finished job, or `None` if the job has no more records. On the way,
     /// rejects or nacks records that failed to decode, and nacks records that the drain filter does not admit.
     pub(super) fn pop(&mut self) -> Option<Delivery<U>> {
-        let job = self.finished.as_mut()?;
+        let (results, job) = self.finished.as_mut()?;
         for delivery in job.deliveries.records.by_ref() {
             self.len -= 1;
             let is_admitted = self.drain_filter.admit(delivery.handle(), job.started_at);
-            match job.results.next() {
+            match results.next() {
                 // `stop_after_rejections` may have ended the subscription, so produce no further dead letters.
                 Some(Ok(Err(_))) if delivery.handle().has_failed() => delivery.nack_unseen(),
                 Some(result) if is_admitted => {
