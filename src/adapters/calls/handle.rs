@@ -49,6 +49,14 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
         Self(Ending::new(HandleCalls { calls, source, error: None }))
     }
 
+    /// Applies an option to the calls, unless they have already ended.
+    fn configure(mut self, change: impl FnOnce(&mut RetryingCalls<T, F, Fut>)) -> Self {
+        if let Some(pipeline) = &mut self.0.calls {
+            change(&mut pipeline.calls);
+        }
+        self
+    }
+
     /// Processes items with the same partition key one at a time, in order.
     ///
     /// A failing item blocks its key until it succeeds or is set aside, while other keys continue. So set
@@ -67,11 +75,8 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     ///     bookings.handle(32, book).in_key_order().await
     /// }
     /// ```
-    pub fn in_key_order(mut self) -> Self {
-        if let Some(pipeline) = &mut self.0.calls {
-            pipeline.calls.executor.dispatcher.keys.queue_by = QueueBy::PartitionKey;
-        }
-        self
+    pub fn in_key_order(self) -> Self {
+        self.configure(|calls| calls.executor.dispatcher.keys.queue_by = QueueBy::PartitionKey)
     }
 
     /// Sets how many items may wait for their key under [`in_key_order`](Self::in_key_order). The default is 1,000, and
@@ -88,11 +93,8 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     ///     bookings.handle(32, book).in_key_order().max_waiting(10_000).await
     /// }
     /// ```
-    pub fn max_waiting(mut self, max: usize) -> Self {
-        if let Some(pipeline) = &mut self.0.calls {
-            pipeline.calls.executor.dispatcher.keys.max_waiting = max.max(1);
-        }
-        self
+    pub fn max_waiting(self, max: usize) -> Self {
+        self.configure(|calls| calls.executor.dispatcher.keys.max_waiting = max.max(1))
     }
 
     /// Sets how long one call may take. There is no limit by default. A call that exceeds the timeout is cancelled, and
@@ -111,11 +113,8 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     ///     quakes.handle(32, notify).timeout(Duration::from_secs(5)).await
     /// }
     /// ```
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        if let Some(pipeline) = &mut self.0.calls {
-            pipeline.calls.set_timeout(timeout);
-        }
-        self
+    pub fn timeout(self, timeout: Duration) -> Self {
+        self.configure(|calls| calls.set_timeout(timeout))
     }
 
     /// Runs each call in its own task, so that the calls use all worker threads of the runtime. By default, the calls
@@ -150,14 +149,11 @@ impl<S, T, E, F, Fut> Handle<S, T, E, F, Fut> {
     /// Dropping the future aborts the tasks. A call that is computing stops at its next `await` that is pending, and
     /// its item is nacked at that point. Closing the subscription, and therefore `shutdown`, waits at most 5 s for such
     /// calls.
-    pub fn parallel(mut self) -> Self
+    pub fn parallel(self) -> Self
     where
         Fut: Future<Output: Send> + Send + 'static,
     {
-        if let Some(pipeline) = &mut self.0.calls {
-            pipeline.calls.starter.spawner = Some(CallSpawner::new());
-        }
-        self
+        self.configure(|calls| calls.starter.spawner = Some(CallSpawner::new()))
     }
 }
 
