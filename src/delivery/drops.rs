@@ -8,7 +8,7 @@ use std::{
 use crate::{
     config::redelivery::NackReason,
     delivery::{ack_set::AckSet, acker::Acker, drop_scope, record_box::RecordBox},
-    engine::state::failures::{judge::RetryLocation, nack::Nack},
+    engine::state::failures::nack::Nack,
 };
 
 /// The context in which ackers are being dropped on this thread, which determines the effect of a drop.
@@ -53,7 +53,7 @@ impl Drop for Acker {
                 drop_scope::hold_delivery(Self { delivered: self.delivered.move_out() });
             }
             (false, DropContext::Cancelling) => {
-                _ = self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked, RetryLocation::Subscription);
+                _ = self.delivered.nack(Nack::NeverReachedHandler, NackReason::Nacked);
             }
             (false, _) => self.nack_dropped(false),
         }

@@ -43,8 +43,8 @@ impl DeliveredRecord {
     /// library nacks for its own reasons.
     ///
     /// A failure is attributed to the user code at the delivery's stage.
-    pub(super) fn nack(&mut self, nack: Nack, reason: NackReason, location: RetryLocation) -> Disposition {
-        self.nack_in_function(UserFunction::ManuallySettlingCode(self.stage), nack, reason, location)
+    pub(super) fn nack(&mut self, nack: Nack, reason: NackReason) -> Disposition {
+        self.nack_in_function(UserFunction::ManuallySettlingCode(self.stage), nack, reason, RetryLocation::Subscription)
     }
 
     /// Nacks the delivery as a failure of `function`, and returns what happens to the record. Every nack of a delivery

@@ -159,7 +159,7 @@ impl OwningCall {
         let dropped = DEFERRED_ACKERS.take();
         let reason = handle_panic_in_shard(&self.shard, self.sequence_number.clone(), None, panic);
         for mut acker in dropped {
-            acker.delivered.nack(Nack::Panicked, reason.clone(), RetryLocation::Subscription);
+            acker.delivered.nack(Nack::Panicked, reason.clone());
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     },
     delivery::{record::Delivery, shard_handle::ShardHandle},
     engine::state::{
-        failures::{judge::RetryLocation, nack::Nack},
+        failures::nack::Nack,
         watchdog::overloads::{OverloadId, RefusedRecord},
     },
     util::{
@@ -121,7 +121,7 @@ impl OverloadBackoff {
         let context = &shard.context;
         let Some(action) = context.check_max_age(delivered.record.arrived_at, now) else { return Some(delivery) };
         let reason = context.report_too_old(&shard.id, action, Some(&self.reason));
-        delivered.nack(Nack::TooOld(action), reason, RetryLocation::Subscription);
+        delivered.nack(Nack::TooOld(action), reason);
         None
     }
 }
