@@ -26,7 +26,7 @@ use crate::{
         failures::{
             breaker::{AttemptVerdict, FailedAttempt},
             check::UncheckedAttempts,
-            judge::{Blame, Charge, Evidence, FailedCode, Failure, NackDecision, RetryLocation, judge},
+            judge::{Charge, Evidence, FailedCode, Failure, NackDecision, RetryLocation, judge},
             nack::{Disposition, Nack, decide},
             streak::{Culprit, FailureSymptom},
             successes::UserFunction,
@@ -124,13 +124,9 @@ impl DeliveredRecord {
         let is_first_drop =
             nack == Nack::Dropped && !self.is_redelivery && self.handle.settings().position_sink != PositionSink::User;
         let was_in_batch = self.has_failed_in_batch();
-        let (blame, answer) = match self.report_to_breaker(function, symptom, reason) {
-            AttemptVerdict::Counts => (Blame::Record, None),
-            AttemptVerdict::CountsIfCheckPasses(answer) => (Blame::RecordIfCheckPasses, Some(answer)),
-            AttemptVerdict::Exempt(until_probe) => (Blame::Outage(until_probe), None),
-        };
+        let breaker_verdict = self.report_to_breaker(function, symptom, reason);
         let evidence = Evidence {
-            blame,
+            breaker_verdict,
             may_be_bystander: is_first_drop || !was_in_batch && self.has_failed_in_batch(),
             is_given_up: matches!(&self.record, DeliveryUnit::Part(split, _) if split.is_given_up()),
             failed_code: match (location, nack, function) {
@@ -141,9 +137,11 @@ impl DeliveredRecord {
                 _ => FailedCode::Other,
             },
         };
-        let verdict = judge(failure, Some(evidence), self.handle.settings());
+        let verdict = judge(failure, Some(&evidence), self.handle.settings());
         self.attempts = verdict.attempts;
-        if let Some(answer) = answer.filter(|_| verdict.charge == Charge::UnlessCheckFails) {
+        if let AttemptVerdict::CountsIfCheckPasses(answer) = evidence.breaker_verdict
+            && verdict.charge == Charge::UnlessCheckFails
+        {
             let earlier = self.unchecked.take().filter(|earlier| earlier.answer.get() != Some(&true));
             self.unchecked = Some(UncheckedAttempts { count: 1 + earlier.map_or(0, |it| it.count), answer });
         }

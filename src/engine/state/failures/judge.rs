@@ -6,7 +6,10 @@
 
 use std::time::Duration;
 
-use super::nack::{Disposition, Nack, apply_assignment, decide};
+use super::{
+    breaker::AttemptVerdict,
+    nack::{Disposition, Nack, apply_assignment, decide},
+};
 use crate::{
     config::{
         position_sink::PositionSink,
@@ -46,24 +49,15 @@ pub(crate) struct Failure {
 }
 
 /// What is known about the cause of a failed attempt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Evidence {
-    pub(crate) blame: Blame,
+    pub(crate) breaker_verdict: AttemptVerdict,
     /// Whether the record may have failed only with others: at a first drop, which may be a cancellation, or in a batch
     /// from which nothing has kept it apart.
     pub(crate) may_be_bystander: bool,
     /// Whether this is a part of a record that becomes a dead letter in any case.
     pub(crate) is_given_up: bool,
     pub(crate) failed_code: FailedCode,
-}
-
-/// The answer of the circuit breaker.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Blame {
-    Record,
-    RecordIfCheckPasses,
-    /// The sink may be down. The next probe is due after this time.
-    Outage(Duration),
 }
 
 /// The code that has failed.
@@ -104,7 +98,7 @@ pub(crate) struct NackDecision {
     pub(crate) in_step: Option<Disposition>,
 }
 
-pub(crate) fn judge(failure: Failure, evidence: Option<Evidence>, settings: &Settings) -> NackDecision {
+pub(crate) fn judge(failure: Failure, evidence: Option<&Evidence>, settings: &Settings) -> NackDecision {
     let Failure { nack, attempts, .. } = failure;
     let decided = match decide(nack, attempts, settings) {
         Disposition::Redeliver(backoff) => Disposition::Redeliver(failure.jittered_backoff.unwrap_or(backoff)),
@@ -140,14 +134,14 @@ impl Failure {
     }
 }
 
-fn charge(evidence: Evidence, attempts: u32, is_last: bool, settings: &Settings) -> Charge {
+fn charge(evidence: &Evidence, attempts: u32, is_last: bool, settings: &Settings) -> Charge {
     let backoff = settings.retries.backoff(attempts).min(MAX_OUTAGE_BACKOFF);
-    match (evidence.blame, evidence.failed_code) {
-        (Blame::Outage(until_probe), _) => Charge::Exempt(backoff.max(until_probe)),
+    match (&evidence.breaker_verdict, evidence.failed_code) {
+        (AttemptVerdict::Exempt(until_probe), _) => Charge::Exempt(backoff.max(*until_probe)),
         _ if is_last && evidence.may_be_bystander => Charge::Exempt(backoff),
         // No answer could save the record any more.
         _ if evidence.is_given_up => Charge::Counts,
-        (Blame::RecordIfCheckPasses, _) => Charge::UnlessCheckFails,
+        (AttemptVerdict::CountsIfCheckPasses(_), _) => Charge::UnlessCheckFails,
         // Only a subscription with a built-in sink may have dead letters and no check.
         _ if !is_last || !matches!(settings.position_sink, PositionSink::BuiltIn(_)) => Charge::Counts,
         (_, FailedCode::PositionSink) => Charge::UnlessTrialsFail,
@@ -159,7 +153,7 @@ fn charge(evidence: Evidence, attempts: u32, is_last: bool, settings: &Settings)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{KinesisStream, config::position_sink::BuiltInSink};
+    use crate::{KinesisStream, config::position_sink::BuiltInSink, engine::state::failures::check::CheckAnswer};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -173,8 +167,12 @@ mod tests {
     };
     const LAST: Failure = Failure { attempts: 2, ..FIRST };
 
-    const OWN: Evidence =
-        Evidence { blame: Blame::Record, may_be_bystander: false, is_given_up: false, failed_code: FailedCode::Other };
+    const OWN: Evidence = Evidence {
+        breaker_verdict: AttemptVerdict::Counts,
+        may_be_bystander: false,
+        is_given_up: false,
+        failed_code: FailedCode::Other,
+    };
 
     fn settings(position_sink: PositionSink) -> Settings {
         let stream = KinesisStream::reliable("s").dead_letter("dead").max_attempts(2);
@@ -186,19 +184,22 @@ mod tests {
     #[test]
     fn a_last_attempt_gives_its_record_up_only_with_evidence_against_it() {
         use Disposition::{DeadLetter, Redeliver};
-        let checked = Evidence { blame: Blame::RecordIfCheckPasses, ..OWN };
-        let (outage, waits) =
-            (Evidence { blame: Blame::Outage(9 * SECOND), ..OWN }, Redeliver(CHECK_ANSWER_POLL_INTERVAL));
+        let checked =
+            || Evidence { breaker_verdict: AttemptVerdict::CountsIfCheckPasses(CheckAnswer::default()), ..OWN };
+        let (outage, waits) = (
+            Evidence { breaker_verdict: AttemptVerdict::Exempt(9 * SECOND), ..OWN },
+            Redeliver(CHECK_ANSWER_POLL_INTERVAL),
+        );
         // The failure, its evidence and whether the sink is built in. Then the charge, the attempts and what follows.
         let table = [
-            (FIRST, checked, false, Charge::UnlessCheckFails, 1, Redeliver(SECOND)),
-            (LAST, checked, false, Charge::UnlessCheckFails, 2, waits),
-            (LAST, Evidence { is_given_up: true, ..checked }, false, Charge::Counts, 2, DeadLetter),
+            (FIRST, checked(), false, Charge::UnlessCheckFails, 1, Redeliver(SECOND)),
+            (LAST, checked(), false, Charge::UnlessCheckFails, 2, waits),
+            (LAST, Evidence { is_given_up: true, ..checked() }, false, Charge::Counts, 2, DeadLetter),
             (LAST, outage, false, Charge::Exempt(9 * SECOND), 1, Redeliver(9 * SECOND)),
             (FIRST, Evidence { may_be_bystander: true, ..OWN }, false, Charge::Counts, 1, Redeliver(SECOND)),
             (
                 LAST,
-                Evidence { may_be_bystander: true, ..checked },
+                Evidence { may_be_bystander: true, ..checked() },
                 false,
                 Charge::Exempt(2 * SECOND),
                 1,
@@ -210,7 +211,7 @@ mod tests {
             (LAST, Evidence { failed_code: FailedCode::Computation, ..OWN }, true, Charge::Counts, 2, DeadLetter),
             (LAST, Evidence { failed_code: FailedCode::PositionSink, ..OWN }, true, Charge::UnlessTrialsFail, 2, waits),
         ];
-        for row @ (failure, evidence, is_built_in, charge, attempts, decided) in table {
+        for row @ &(failure, ref evidence, is_built_in, charge, attempts, decided) in &table {
             let sink = if is_built_in { PositionSink::BuiltIn(BuiltInSink::default()) } else { PositionSink::None };
             let verdict = judge(failure, Some(evidence), &settings(sink));
             assert_eq!((verdict.charge, verdict.attempts, verdict.decided), (charge, attempts, decided), "{row:?}");
