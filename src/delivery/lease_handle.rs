@@ -1,19 +1,13 @@
 //! `LeaseToken` lets a long-running handler observe the lease under which its record was delivered.
 
-use std::{fmt, sync::Arc};
+use std::fmt;
 
 use tokio::{
     select,
     time::{Instant, sleep_until},
 };
 
-use crate::{
-    engine::state::{
-        progress::{assignment::Assignment, tracker::RecordId},
-        shard::Shard,
-    },
-    types::id::ShardId,
-};
+use crate::{delivery::shard_handle::ShardHandle, engine::state::progress::assignment::Assignment, types::id::ShardId};
 
 /// The lease under which a record was delivered. Use it to check whether this instance still holds the shard.
 ///
@@ -38,20 +32,14 @@ use crate::{
 /// ```
 #[derive(Clone)]
 pub struct LeaseToken {
-    shard: Arc<Shard>,
-    epoch: u64,
-    record_id: RecordId,
+    pub(super) handle: ShardHandle,
 }
 
 impl LeaseToken {
-    pub(crate) fn new(shard: Arc<Shard>, epoch: u64, record_id: RecordId) -> Self {
-        Self { shard, epoch, record_id }
-    }
-
     /// Returns the ID of the leased shard.
     #[must_use]
     pub fn shard(&self) -> &ShardId {
-        &self.shard.id
+        self.handle.id()
     }
 
     /// Returns the epoch of the lease.
@@ -60,7 +48,7 @@ impl LeaseToken {
     /// an earlier owner. It restarts at 1 if the lease row is lost: see [`Delivery::epoch`](crate::Delivery::epoch).
     #[must_use]
     pub fn epoch(&self) -> u64 {
-        self.epoch
+        self.handle.epoch
     }
 
     /// Returns `true` if this instance currently holds the lease.
@@ -87,7 +75,7 @@ impl LeaseToken {
     /// Panics if polled outside a tokio runtime with timers enabled.
     pub async fn lost(&self) {
         loop {
-            let changed = self.shard.wait_for_change();
+            let changed = self.handle.state.wait_for_change();
             tokio::pin!(changed);
             changed.as_mut().enable();
             let Some(until) = self.held_until() else { return };
@@ -102,7 +90,7 @@ impl LeaseToken {
     /// Returns `true` if it is time to flush your work for this shard. See [`leaving`](Self::leaving).
     #[must_use]
     pub fn is_leaving(&self) -> bool {
-        self.shard.assignment(self.record_id.generation()) != Assignment::Active
+        self.handle.assignment() != Assignment::Active
     }
 
     /// Waits until it is time to flush and settle the records that you hold from this shard, because no new records
@@ -127,7 +115,7 @@ impl LeaseToken {
     /// This method is cancel safe, because it changes no state.
     pub async fn leaving(&self) {
         loop {
-            let changed = self.shard.wait_for_change();
+            let changed = self.handle.state.wait_for_change();
             if self.is_leaving() {
                 return;
             }
@@ -137,16 +125,16 @@ impl LeaseToken {
 
     /// Returns the time at which the lease expires unless it is renewed, or `None` if the lease is not held.
     fn held_until(&self) -> Option<Instant> {
-        self.shard.view().held_until(self.epoch).filter(|until| Instant::now() < *until)
+        self.handle.state.view().held_until(self.handle.epoch).filter(|until| Instant::now() < *until)
     }
 }
 
 impl fmt::Debug for LeaseToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LeaseToken")
-            .field("stream", &self.shard.context.stream)
-            .field("shard", &self.shard.id)
-            .field("epoch", &self.epoch)
+            .field("stream", &self.handle.state.context.stream)
+            .field("shard", self.handle.id())
+            .field("epoch", &self.handle.epoch)
             .finish_non_exhaustive()
     }
 }
