@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     config::redelivery::NackReason,
-    delivery::{ack_set::AckSet, acker::Acker, drop_scope, record_box::RecordBox},
+    delivery::{ack_set::AckSet, acker::Acker, drop_scope},
     engine::state::failures::nack::Nack,
 };
 
@@ -41,9 +41,7 @@ impl Drop for Acker {
             // The panic message is not available yet, so defer the nack to `OwningCall`, which catches the panic.
             (true, DropContext::CatchingPanic | DropContext::NacksDeferred) => {
                 DROP_CONTEXT.set(DropContext::NacksDeferred);
-                DEFERRED_ACKERS.with_borrow_mut(|dropped| {
-                    dropped.push(Self { delivered: RecordBox::new(|| self.delivered.take()) });
-                });
+                DEFERRED_ACKERS.with_borrow_mut(|dropped| dropped.push(Self { delivered: self.delivered.move_out() }));
             }
             (true, _) if drop_scope::is_collecting() => {
                 drop_scope::hold_panicked(Self { delivered: self.delivered.move_out() });
