@@ -6,13 +6,12 @@ use futures::FutureExt;
 use tokio::time::timeout;
 
 use crate::{
-    client::kinesis::PutEntry,
     config::{
         dead_letter_function::DeadLetterFunction,
         redelivery::{DeadLetterFormat, RetrySettings},
     },
     engine::{
-        dead_letters::record::{DeadLetterRecord, encode_record, without_payload},
+        dead_letters::record::{encode_record, without_payload},
         state::{context::SubscriptionContext, failures::panics::PanicPayload},
     },
     error::{
@@ -139,8 +138,7 @@ async fn put_in_format(
         source: ServiceFailure::new(Action::PutRecord, FailureKind::Rejected, format!("nothing was sent: {error}")),
         may_be_too_large: true,
     };
-    let DeadLetterRecord { partition_key, data } = encode_record(letter, format).map_err(rejected)?;
-    let may_be_too_large = partition_key.len() + data.len() > DEFAULT_MAX_RECORD_BYTES;
-    let entry = PutEntry { partition_key, explicit_hash_key: None, data };
+    let entry = encode_record(letter, format).map_err(rejected)?;
+    let may_be_too_large = entry.partition_key.len() + entry.data.len() > DEFAULT_MAX_RECORD_BYTES;
     context.service.put(target_stream, entry).await.map(drop).map_err(|source| PutFailure { source, may_be_too_large })
 }

@@ -8,6 +8,7 @@
 use bytes::Bytes;
 
 use crate::{
+    client::kinesis::PutEntry,
     config::{limits, redelivery::DeadLetterFormat},
     engine::dead_letters::{
         dead_letter::{DeadLetter, invalid_dead_letter},
@@ -17,16 +18,9 @@ use crate::{
     types::record::Headers,
 };
 
-/// A record for the dead-letter stream.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct DeadLetterRecord {
-    pub(super) partition_key: String,
-    pub(super) data: Bytes,
-}
-
 /// Encodes a dead letter as a record in `format`. JSON that is too large falls back to the envelope, and a letter
 /// without payload is always JSON. Fails if the result exceeds the Kinesis limits for a record.
-pub(super) fn encode_record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<DeadLetterRecord, KinesisError> {
+pub(super) fn encode_record(letter: &DeadLetter, format: DeadLetterFormat) -> Result<PutEntry, KinesisError> {
     let partition_key = header_format::partition_key(&letter.record);
     let json = || json_format::encode(letter, limits::max_data_bytes(partition_key));
     let data = match format {
@@ -35,7 +29,7 @@ pub(super) fn encode_record(letter: &DeadLetter, format: DeadLetterFormat) -> Re
         DeadLetterFormat::Envelope => header_format::encode(letter)?,
     };
     limits::check_record(partition_key, data.len())?;
-    Ok(DeadLetterRecord { partition_key: partition_key.to_owned(), data })
+    Ok(PutEntry { partition_key: partition_key.to_owned(), explicit_hash_key: None, data })
 }
 
 /// Returns a copy of `letter` that only references the original record, without its payload and headers.
@@ -58,7 +52,7 @@ mod tests {
     };
 
     fn read(letter: &DeadLetter, format: DeadLetterFormat) -> (usize, DeadLetter) {
-        let DeadLetterRecord { partition_key, data } = encode_record(letter, format).unwrap();
+        let PutEntry { partition_key, data, .. } = encode_record(letter, format).unwrap();
         (data.len(), DeadLetter::parse(&partition_key, data).unwrap())
     }
 
