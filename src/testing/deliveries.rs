@@ -24,6 +24,7 @@ use crate::{
     },
     lease::{LeaseStore, MemoryLeaseStore, Take, Write},
     position::Checkpoint,
+    util::on_drop::OnDrop,
 };
 
 pub(super) fn identity(stream: &str) -> SubscriptionIdentity {
@@ -101,15 +102,7 @@ fn spawn_renewer(context: Arc<SubscriptionContext>, shards: Arc<Shards>) {
         let renewer = pin!(renewer::run(Arc::clone(&context), shards, coordinator));
         // Declared after the renewer so that it is dropped first. The subscription is then already closing when the
         // renewer is dropped, so the end of a test is not reported as a failure.
-        let _closes = CloseOnDrop(context);
+        let _closes = OnDrop(move || context.close_because(&CloseCause::Dropped { unsettled: 0 }));
         renewer.await;
     });
-}
-
-struct CloseOnDrop(Arc<SubscriptionContext>);
-
-impl Drop for CloseOnDrop {
-    fn drop(&mut self) {
-        self.0.close_because(&CloseCause::Dropped { unsettled: 0 });
-    }
 }

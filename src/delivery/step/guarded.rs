@@ -1,6 +1,6 @@
 //! Calls user functions and catches their panics, so that a panic counts as a failed call (A15).
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ use crate::{
         progress::stage::{ResequenceStage, StepId},
     },
     types::extended_sequence_number::ExtendedSequenceNumber,
-    util::mutex::lock,
+    util::{mutex::lock, on_drop::OnDrop},
 };
 
 /// A panic that was caught and counts as a failure of its call.
@@ -103,9 +103,8 @@ fn handle_panic_in_shard(
 /// calls settles them.
 pub(crate) fn cancel_calls<R>(drop_calls: impl FnOnce() -> R) -> R {
     let outer = DROP_CONTEXT.replace(DropContext::Cancelling);
-    let dropped = catch_unwind(AssertUnwindSafe(|| shielded(drop_calls)));
-    DROP_CONTEXT.set(outer);
-    dropped.unwrap_or_else(|panic| resume_unwind(panic))
+    let _restore = OnDrop(move || DROP_CONTEXT.set(outer));
+    shielded(drop_calls)
 }
 
 /// A call to a user function that owns its delivery.
