@@ -97,8 +97,7 @@ impl ScriptedKinesis {
 
     /// Returns the service's current time. It follows tokio's clock, so it moves when a paused clock is advanced.
     fn now(&self) -> ServiceTime {
-        let elapsed = i64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(i64::MAX);
-        ServiceTime(self.started_millis.saturating_add(elapsed))
+        ServiceTime(self.started_millis.saturating_add(clock::to_millis(self.started_at.elapsed())))
     }
 
     /// Resolves a `GetShardIterator` position in the test's script, its list of records and errors: returns the index

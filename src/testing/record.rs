@@ -1,6 +1,6 @@
 //! The builder for test records.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 
@@ -113,9 +113,7 @@ impl TestRecord {
 
     /// Returns the arrival time in milliseconds since the Unix epoch, or the current time if no arrival time is set.
     fn unix_millis(&self) -> i64 {
-        let Some(time) = self.arrived_at else { return clock::unix_millis() };
-        let millis = |distance: std::time::Duration| i64::try_from(distance.as_millis()).unwrap_or(i64::MAX);
-        time.duration_since(UNIX_EPOCH).map_or_else(|before| -millis(before.duration()), millis)
+        self.arrived_at.map_or_else(clock::unix_millis, clock::to_unix_millis)
     }
 }
 
