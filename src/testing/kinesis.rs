@@ -40,8 +40,8 @@ pub(super) struct ScriptedKinesis {
     shards: BTreeMap<ShardId, Vec<ScriptEntry>>,
     /// The subscription that reads from this service. Scripted errors are reported directly to it.
     subscription: OnceLock<Weak<SubscriptionContext>>,
-    /// The records that were put, each with the name of its stream.
-    written: Mutex<Vec<(String, PutEntry)>>,
+    /// The records that were put, into any stream.
+    written: Mutex<Vec<PutEntry>>,
     started_at: Instant,
     started_millis: i64,
 }
@@ -91,7 +91,7 @@ impl ScriptedKinesis {
     }
 
     pub(super) fn dead_letters(&self) -> Vec<DeadLetter> {
-        let parse = |(_, entry): &(String, PutEntry)| DeadLetter::parse(&entry.partition_key, entry.data.clone()).ok();
+        let parse = |entry: &PutEntry| DeadLetter::parse(&entry.partition_key, entry.data.clone()).ok();
         lock(&self.written).iter().filter_map(parse).collect()
     }
 
@@ -164,9 +164,9 @@ impl ScriptedKinesis {
         })
     }
 
-    fn write(&self, stream: &str, entry: PutEntry) -> PutReceipt {
+    fn write(&self, entry: PutEntry) -> PutReceipt {
         let mut written = lock(&self.written);
-        written.push((stream.to_owned(), entry));
+        written.push(entry);
         let number = format!("49{:054}", written.len());
         PutReceipt { shard: "shardId-000000000000".into(), sequence_number: number.into() }
     }
@@ -288,13 +288,13 @@ impl Service for ScriptedKinesis {
         self.fetch(iterator, limit).boxed()
     }
 
-    fn put<'a>(&'a self, stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
-        let put = self.write(stream, entry);
+    fn put<'a>(&'a self, _stream: &'a str, entry: PutEntry) -> ServiceFuture<'a, PutReceipt> {
+        let put = self.write(entry);
         async { Ok(put) }.boxed()
     }
 
-    fn put_all<'a>(&'a self, stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults> {
-        let put = batch.entries().into_iter().map(|entry| Ok(self.write(stream, entry))).collect();
+    fn put_all<'a>(&'a self, _stream: &'a str, batch: PutBatch) -> ServiceFuture<'a, PutResults> {
+        let put = batch.entries().into_iter().map(|entry| Ok(self.write(entry))).collect();
         async { Ok(put) }.boxed()
     }
 }
