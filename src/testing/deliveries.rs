@@ -41,7 +41,7 @@ impl TestRecord {
     /// Panics if called outside a tokio runtime.
     pub fn build(self) -> (Delivery, VerdictHandle) {
         let (mut deliveries, verdicts) = deliver_all(vec![self]);
-        (deliveries.remove(0), verdicts.into_handle(0))
+        (deliveries.remove(0), VerdictHandle(verdicts))
     }
 }
 
