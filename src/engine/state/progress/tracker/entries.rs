@@ -226,12 +226,10 @@ impl Entries {
         })
     }
 
-    /// Returns the cap for the record at `index` of these entries, which follow `watermark`.
-    pub(super) fn cap_before(&self, index: usize, watermark: Option<&Watermark>) -> WatermarkCap {
-        let previous = index.checked_sub(1).map(|index| &self.queue[index]);
-        let previous =
-            previous.map(|entry| Watermark { end_offset: entry.last_offset + 1, number: entry.number.clone() });
-        WatermarkCap(previous.or_else(|| watermark.cloned()))
+    /// Returns the cap for the next record after these entries, which follow `watermark`.
+    pub(super) fn cap_at_end(&self, watermark: Option<&Watermark>) -> WatermarkCap {
+        let end = |last: &TrackedRecord| Watermark { end_offset: last.last_offset + 1, number: last.number.clone() };
+        WatermarkCap(self.queue.back().map(end).or_else(|| watermark.cloned()))
     }
 
     pub(super) fn check_counts(&self) -> [(&'static str, bool); 3] {
