@@ -19,7 +19,7 @@
 //! - [`rebalancer`]: which shards to hand over, and which to request.
 //! - [`first_start`]: where a shard without a row opens under `latest` and `ago`.
 //! - [`removed`]: which shards and rows no longer belong to the stream.
-//! - [`unreadable`], [`name_collision`] and [`unowned`]: when to report shards that no instance reads.
+//! - [`unreadable`], [`name_collision`], [`unowned`] and [`lasting`]: when to report shards that no instance reads.
 //! - [`schedule`] and [`pass_limiter`]: when to list the shards, and how soon a requested pass may start.
 //! - [`activity`]: whether a cheaper, eventually consistent read is enough.
 //! - [`peer_wait`]: how long a bounded read waits for other instances.
@@ -39,6 +39,7 @@ pub(crate) use self::io::{
 };
 use self::{
     activity::FleetActivity,
+    lasting::LastingProblem,
     pass::{PassInfo, PassState},
     pass_context::PlannerState,
     pass_limiter::PassRateLimiter,
@@ -51,7 +52,6 @@ use self::{
     stream::{ReadinessMap, StreamState},
     table::LeaseTable,
     takes::TakePlan,
-    unowned::UnownedWarning,
 };
 use crate::{
     config::settings::Settings,
@@ -68,6 +68,7 @@ use crate::{
 mod activity;
 mod first_start;
 mod io;
+mod lasting;
 mod name_collision;
 mod ownership;
 mod pass;
@@ -114,7 +115,7 @@ pub(crate) struct Planner {
     resets: PendingResets,
     listings: ListingSchedule,
     pass_limiter: PassRateLimiter,
-    unowned_warning: UnownedWarning,
+    unowned_warning: LastingProblem,
     actions: VecDeque<PlannerAction>,
 }
 
@@ -136,7 +137,7 @@ impl Planner {
             resets: PendingResets::new(starts.forced, now + 2 * settings.lease_ttl),
             listings: ListingSchedule::new(settings.list_interval, now),
             pass_limiter: PassRateLimiter::new(settings.renew_interval / 2, now),
-            unowned_warning: UnownedWarning::default(),
+            unowned_warning: LastingProblem::default(),
             actions: VecDeque::new(),
             state: PlannerState {
                 stream: StreamState::new(starts.created, starts.initial),
@@ -472,7 +473,7 @@ impl Planner {
             finished_parents = self.state.stream.finished_parents(&readiness);
         }
         let (steps, unowned) = takes.drain_steps(ctx);
-        self.unowned_warning.update(unowned, &self.state.settings, now);
+        unowned::check(&mut self.unowned_warning, unowned, &self.state.settings, now);
         let is_early = now < self.startup.started_at + 2 * self.state.settings.lease_ttl;
         let awaited = if is_early { takes.requestable.iter().filter(|shard| ctx.is_awaited(shard)).count() } else { 0 };
         let gauges = FleetGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() };

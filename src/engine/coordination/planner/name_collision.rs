@@ -4,9 +4,7 @@
 //! holds the row. The instances of a recreated stream also hold such rows, but only until they notice the recreation or
 //! their leases expire.
 
-use tokio::time::Instant;
-
-use super::{pass_context::PassContext, table::LeaseHolder};
+use super::{lasting::LastingProblem, pass_context::PassContext, table::LeaseHolder};
 use crate::{
     error::{KinesisError, chain::ErrorChain},
     lease::{Lease, StreamOrigin},
@@ -35,47 +33,25 @@ pub(super) fn check_origin(
     Some(KinesisError::invalid("stream", problem))
 }
 
-/// Tracks how long a live instance has held rows for another stream of the same name, and whether the error was logged.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) enum NameCollisionCheck {
-    #[default]
-    None,
-    SeenSince(Instant),
-    Reported,
-}
-
-impl NameCollisionCheck {
-    /// Checks the latest rows for a name collision: a live instance holds one of this stream's shard ids for another
-    /// stream of the same name, for example in another region. Once a collision has lasted for two TTLs, logs it once,
-    /// and returns the error for the health status for as long as the collision lasts.
-    pub(super) fn check(
-        &mut self,
-        PassContext { stream, table, settings, .. }: PassContext<'_>,
-    ) -> Option<KinesisError> {
-        let is_colliding = |row: &&Lease| {
-            let shard = &row.key.shard;
-            !row.is_of_stream(stream.created)
-                && stream.shards.contains(shard)
-                && table.holder(shard) == LeaseHolder::Peer
-        };
-        let Some(row) = table.rows().find(is_colliding) else {
-            *self = Self::None;
-            return None;
-        };
-        let owner = row.owner.as_deref().unwrap_or_default();
-        let problem = format!("{owner:?} holds shard {} for another stream of this name; {ADVICE}", row.key.shard);
-        let error = KinesisError::invalid("stream", problem);
-        match *self {
-            Self::None => *self = Self::SeenSince(table.read_at),
-            Self::SeenSince(since) if table.read_at >= since + 2 * settings.lease_ttl => {
-                tracing::error!(
-                    error = %ErrorChain(&error),
-                    "the leases belong to another stream: shards are not read"
-                );
-                *self = Self::Reported;
-            }
-            Self::SeenSince(_) | Self::Reported => {}
-        }
-        matches!(self, Self::Reported).then_some(error)
+/// Checks the latest rows for a name collision: a live instance holds one of this stream's shard ids for another stream
+/// of the same name, for example in another region. Once a collision has lasted for two TTLs, logs it once, and returns
+/// the error for the health status for as long as the collision lasts.
+pub(super) fn check_owners(
+    collision: &mut LastingProblem,
+    PassContext { stream, table, settings, .. }: PassContext<'_>,
+) -> Option<KinesisError> {
+    let is_colliding = |row: &&Lease| {
+        let shard = &row.key.shard;
+        !row.is_of_stream(stream.created) && stream.shards.contains(shard) && table.holder(shard) == LeaseHolder::Peer
+    };
+    let row = table.rows().find(is_colliding);
+    let should_log = collision.should_report(row.is_some(), 2 * settings.lease_ttl, table.read_at);
+    let row = row.filter(|_| *collision == LastingProblem::Reported)?;
+    let owner = row.owner.as_deref().unwrap_or_default();
+    let problem = format!("{owner:?} holds shard {} for another stream of this name; {ADVICE}", row.key.shard);
+    let error = KinesisError::invalid("stream", problem);
+    if should_log {
+        tracing::error!(error = %ErrorChain(&error), "the leases belong to another stream: shards are not read");
     }
+    Some(error)
 }

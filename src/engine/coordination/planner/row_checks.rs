@@ -4,7 +4,8 @@ use std::{collections::VecDeque, ops::ControlFlow, sync::Arc};
 
 use super::{
     io::{LocalState, PlannerAction},
-    name_collision::{self, NameCollisionCheck},
+    lasting::LastingProblem,
+    name_collision,
     pass_context::PlannerState,
     stream::NewerStreamCheck,
     unreadable::{self, UnreadableRowReporter},
@@ -15,7 +16,7 @@ use crate::{error::KinesisError, lease::StreamOrigin};
 pub(super) struct RowChecks {
     origin: Option<StreamOrigin>,
     pub(super) newer_stream: NewerStreamCheck,
-    name_collision: NameCollisionCheck,
+    name_collision: LastingProblem,
     unreadable: UnreadableRowReporter,
 }
 
@@ -50,7 +51,7 @@ impl RowChecks {
             return ControlFlow::Break(());
         }
         let ctx = state.context(local);
-        let collision_error = self.name_collision.check(ctx);
+        let collision_error = name_collision::check_owners(&mut self.name_collision, ctx);
         actions.push_back(PlannerAction::SetHeldBackError(unreadable::held_back_error(ctx).or(collision_error)));
         actions.extend(self.unreadable.reports(ctx));
         ControlFlow::Continue(())
