@@ -74,13 +74,6 @@ impl KnownShard {
         Self { shard, source: ShardSource::Kinesis, seen_at: Some(seen_at), missing_since: None }
     }
 
-    /// Creates an entry for a shard that is known only from its lease row or its children. The shard is assumed to be
-    /// closed.
-    fn inferred(id: &ShardId, parents: &[ShardId], source: ShardSource, missing_since: Instant) -> Self {
-        let shard = ListedShard { id: id.clone(), parents: parents.to_vec(), closed: true, hash_keys: None };
-        Self { shard, source, seen_at: None, missing_since: Some(missing_since) }
-    }
-
     fn is_inferred(&self) -> bool {
         self.seen_at.is_none()
     }
@@ -265,8 +258,7 @@ impl ShardList {
         listed_at: Instant,
     ) {
         for id in first_listing.iter().flat_map(|shard| &shard.parents).filter(|parent| !rows.contains(parent)) {
-            let inferred = || KnownShard::inferred(id, &[], ShardSource::NamedByInitialChild, listed_at);
-            self.shards.entry(id.clone()).or_insert_with(inferred);
+            self.infer(id, &[], ShardSource::NamedByInitialChild, listed_at);
         }
     }
 
@@ -284,9 +276,7 @@ impl ShardList {
     fn add_parents(&mut self, parents: impl IntoIterator<Item = ShardId>, now: Instant) {
         for id in parents {
             if !self.removed.contains(&id) {
-                self.shards
-                    .entry(id.clone())
-                    .or_insert_with(|| KnownShard::inferred(&id, &[], ShardSource::NamedByChild, now));
+                self.infer(&id, &[], ShardSource::NamedByChild, now);
             }
         }
     }
@@ -310,8 +300,7 @@ impl ShardList {
         let read = rows.iter().filter(|row| !matches!(row.checkpoint, None | Some(Checkpoint::Since(_))));
         let with_read_child: BTreeSet<&ShardId> = read.flat_map(|row| &row.parents).collect();
         for row in rows.iter().filter(|row| row.is_ended() || !with_read_child.contains(&row.key.shard)) {
-            let inferred = || KnownShard::inferred(&row.key.shard, &row.parents, ShardSource::Row, listed_at);
-            self.shards.entry(row.key.shard.clone()).or_insert_with(inferred);
+            self.infer(&row.key.shard, &row.parents, ShardSource::Row, listed_at);
         }
     }
 
@@ -319,8 +308,17 @@ impl ShardList {
     /// from the listings since `listed_at`, so that their children wait for them.
     pub(crate) fn add_unreadable<'a>(&mut self, shards: impl Iterator<Item = &'a ShardId>, listed_at: Instant) {
         for id in shards {
-            self.shards.entry(id.clone()).or_insert_with(|| KnownShard::inferred(id, &[], ShardSource::Row, listed_at));
+            self.infer(id, &[], ShardSource::Row, listed_at);
         }
+    }
+
+    /// Adds a shard that is known only from its lease row or its children, unless the list has it already. The shard is
+    /// assumed to be closed.
+    fn infer(&mut self, id: &ShardId, parents: &[ShardId], source: ShardSource, missing_since: Instant) {
+        self.shards.entry(id.clone()).or_insert_with(|| {
+            let shard = ListedShard { id: id.clone(), parents: parents.to_vec(), closed: true, hash_keys: None };
+            KnownShard { shard, source, seen_at: None, missing_since: Some(missing_since) }
+        });
     }
 }
 
