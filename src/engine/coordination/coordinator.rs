@@ -34,19 +34,18 @@ use crate::{
     engine::{
         coordination::{
             first_read::{FirstTableRead, endpoints, log_unread_table},
-            planner::{FleetGauges, ListingResult, LocalState, Planner, PlannerAction, PlannerInput, StartDecision},
+            planner::{ListingResult, LocalState, Planner, PlannerAction, PlannerInput, StartDecision},
         },
         reading::read_ahead::PageStream,
         state::{
             context::{FailSubscriptionOnDrop, SubscriptionContext, SubscriptionIdentity},
             service::siblings::LeaseShares,
-            shard::{LeaveReason, Shard, Shards},
+            shard::{LeaveReason, Shards},
         },
     },
     error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
     position::StartSettings,
-    types::id::ShardId,
     util::{mutex::lock, timer::sleep_until_some, truncate::truncate},
 };
 
@@ -264,7 +263,9 @@ impl Coordinator {
                 self.shards.all().iter().for_each(|shard| shard.set_has_ready_child(parents.contains(&shard.id)));
             }
             PlannerAction::Leave(shard) => {
-                self.with_shard(&shard, |shard| _ = shard.leave(LeaveReason::Drain { until: self.drain_deadline() }));
+                if let Some(shard) = self.shards.get(&shard) {
+                    shard.leave(LeaveReason::Drain { until: self.drain_deadline() });
+                }
             }
             PlannerAction::HandOver(row, requester) => self.hand_over(&row, &requester),
             PlannerAction::Forget(shard) => self.shards.remove(&shard),
@@ -274,7 +275,7 @@ impl Coordinator {
             },
             PlannerAction::SetHeldBackError(error) => context.set_held_back_error(error),
             PlannerAction::Fail(error) => context.fail(error),
-            PlannerAction::UpdateGauges(FleetGauges { awaited, unowned, has_live_peers }) => {
+            PlannerAction::UpdateGauges { awaited, unowned, has_live_peers } => {
                 context.gauges.awaited_shards.store(awaited, Ordering::Relaxed);
                 context.gauges.unowned_shards.store(unowned, Ordering::Relaxed);
                 context.gauges.has_live_peers.store(has_live_peers, Ordering::Relaxed);
@@ -289,12 +290,6 @@ impl Coordinator {
             PlannerAction::CompleteSeek(result) => self.reply(result),
             PlannerAction::EndPass => self.handle_input(PlannerInput::PassEnded),
             PlannerAction::ApplyStartDecision(decision) => self.apply_start_decision(decision).await,
-        }
-    }
-
-    fn with_shard(&self, shard: &ShardId, action: impl FnOnce(&Shard)) {
-        if let Some(shard) = self.shards.get(shard) {
-            action(&shard);
         }
     }
 

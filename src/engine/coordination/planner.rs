@@ -34,8 +34,8 @@ use std::{
 use tokio::time::{Duration, Instant};
 
 pub(crate) use self::io::{
-    FleetGauges, ListingResult, LocalState, OpenOutcome, OpenPurpose, OpenStep, PlannerAction, PlannerInput,
-    PlannerStart, ReaderPlan, StartDecision,
+    ListingResult, LocalState, OpenOutcome, OpenPurpose, OpenStep, PlannerAction, PlannerInput, PlannerStart,
+    ReaderPlan, StartDecision,
 };
 use self::{
     activity::FleetActivity,
@@ -476,11 +476,10 @@ impl Planner {
         unowned::check(&mut self.unowned_warning, unowned, &self.state.settings, now);
         let is_early = now < self.startup.started_at + 2 * self.state.settings.lease_ttl;
         let awaited = if is_early { takes.requestable.iter().filter(|shard| ctx.is_awaited(shard)).count() } else { 0 };
-        let gauges = FleetGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() };
         self.actions.extend([
             PlannerAction::UpdateReadyShards(ready_shards),
             PlannerAction::MarkFinishedParents(finished_parents),
-            PlannerAction::UpdateGauges(gauges),
+            PlannerAction::UpdateGauges { awaited, unowned, has_live_peers: self.state.table.has_live_peers() },
         ]);
         if takes.has_given_up {
             self.listings.schedule_by(now + GIVE_UP_RETRY_DELAY);

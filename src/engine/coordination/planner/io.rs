@@ -148,7 +148,12 @@ pub(crate) enum PlannerAction {
     SetHeldBackError(Option<KinesisError>),
     /// End the subscription with this error.
     Fail(KinesisError),
-    UpdateGauges(FleetGauges),
+    /// Store these values in the subscription's [`Gauges`](crate::engine::state::context::gauges::Gauges).
+    UpdateGauges {
+        awaited: usize,
+        unowned: usize,
+        has_live_peers: bool,
+    },
     /// Clear any recorded failure of this kind of work. No such calls are being made, so no success would ever clear
     /// it.
     ClearFailure(SubscriptionWork),
@@ -159,14 +164,6 @@ pub(crate) enum PlannerAction {
     /// Reply with `PlannerInput::PassEnded`, because all earlier actions of the pass have been performed.
     EndPass,
     ApplyStartDecision(StartDecision),
-}
-
-/// New values for the subscription's [`Gauges`](crate::engine::state::context::gauges::Gauges), computed by each pass.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FleetGauges {
-    pub(crate) awaited: usize,
-    pub(crate) unowned: usize,
-    pub(crate) has_live_peers: bool,
 }
 
 /// Whether `subscribe` returns, waits for another pass or fails, as decided after each startup pass.
