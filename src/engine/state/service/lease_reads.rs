@@ -28,19 +28,9 @@ impl LeaseReadTimeout {
         *lock(&self.current)
     }
 
-    /// Records that a read succeeded after `elapsed`, and sets the next timeout to twice that.
-    pub(crate) fn on_response(&self, elapsed: Duration) {
-        self.set_to_double(elapsed);
-    }
-
-    /// Records that a read timed out after `limit`. Doubles the timeout, and returns the new value.
-    pub(crate) fn on_timeout(&self, limit: Duration) -> Duration {
-        self.set_to_double(limit)
-    }
-
-    /// Sets the timeout for the next read of all lease rows to twice `elapsed`, clamped to the minimum and maximum, and
-    /// returns it.
-    fn set_to_double(&self, elapsed: Duration) -> Duration {
+    /// Records that a read succeeded or timed out after `elapsed`. Sets the timeout for the next read to twice that,
+    /// clamped to the minimum and maximum, and returns it.
+    pub(crate) fn adapt_to(&self, elapsed: Duration) -> Duration {
         let next = elapsed.saturating_mul(2).min(MAX_TIMEOUT).max(self.min_timeout);
         *lock(&self.current) = next;
         next
@@ -59,14 +49,14 @@ mod tests {
         let mut limits = Vec::new();
         for _ in 0..9 {
             limits.push(limit.current().as_secs());
-            limit.on_timeout(limit.current());
+            limit.adapt_to(limit.current());
         }
         assert_eq!(limits, [3, 6, 12, 24, 48, 96, 192, 300, 300]);
         for (took, next) in [(100, 200), (20, 40), (1, 3), (200, 300)] {
-            limit.on_response(seconds(took));
+            limit.adapt_to(seconds(took));
             assert_eq!(limit.current(), seconds(next), "after {took} s");
         }
         let limit = LeaseReadTimeout::new(seconds(600));
-        assert_eq!(limit.on_timeout(seconds(600)), seconds(600));
+        assert_eq!(limit.adapt_to(seconds(600)), seconds(600));
     }
 }
