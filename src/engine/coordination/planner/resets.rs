@@ -77,7 +77,7 @@ enum RowResetStep {
 }
 
 /// The state of the seek in progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct SeekProgress {
     target_shard: Option<ShardId>,
     failed: BTreeSet<ShardId>,
@@ -112,15 +112,13 @@ impl PendingResets {
 
     /// Registers a seek to `target`, whose row writes the next planner pass plans. No other seek may be in progress.
     pub(super) fn start_seek(&mut self, target: ResolvedStart, now: Instant) {
-        let (target_shard, failed, iterator_failures) =
-            (target.named_shard().cloned(), BTreeSet::new(), BTreeMap::new());
-        self.seek = Some(SeekProgress { target_shard, failed, iterator_failures, store_error: None, error: None });
+        self.seek = Some(SeekProgress { target_shard: target.named_shard().cloned(), ..SeekProgress::default() });
         self.unplanned.push((target, ResetCause::Seek(now + RESET_TIMEOUT)));
     }
 
     /// Returns whether no seek or forced start is in progress.
     pub(super) fn is_idle(&self) -> bool {
-        self.unplanned.is_empty() && self.rows.is_empty() && self.sent.is_empty() && self.seek.is_none()
+        !self.has_unwritten() && self.sent.is_empty() && self.seek.is_none()
     }
 
     /// Returns whether a seek or a forced start has not selected its shards yet.
@@ -207,7 +205,7 @@ impl PendingResets {
         let PassContext { stream, table, .. } = ctx;
         let cause =
             if let ResetCause::Seek(_) = cause { ResetCause::Seek(table.read_at + RESET_TIMEOUT) } else { cause };
-        let is_ended = |shard| stream.checkpoint(table, shard).is_some_and(Checkpoint::is_end);
+        let is_ended = |shard: &ShardId| stream.checkpoint(table, shard).is_some_and(Checkpoint::is_end);
         // Include shards that are known only from their rows, because the listing may have missed them. A forced start
         // excludes ended shards, which have most likely expired.
         let missed =
@@ -218,7 +216,7 @@ impl PendingResets {
             target.reset_positions(&shards).into_iter().map(|(shard, position)| (shard.id.clone(), position)).collect();
         let initial = self.initial_positions(moved.iter().map(|(shard, _)| shard.clone()).collect(), ctx);
         for (shard, position) in initial.into_iter().chain(moved).collect::<BTreeMap<_, _>>() {
-            if position.checkpoint.is_end() && stream.checkpoint(table, &shard).is_some_and(Checkpoint::is_end) {
+            if position.checkpoint.is_end() && is_ended(&shard) {
                 self.rows.remove(&shard);
             } else {
                 let original_row = table.row(&shard).cloned();
