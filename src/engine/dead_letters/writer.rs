@@ -26,7 +26,7 @@ use crate::{
             },
             progress::tracker::RecordId,
             queues::events::NackedRecord,
-            shard::{DeliveryDecision, Recipient, Shard, Shards},
+            shard::{Dequeued, Recipient, Shard, Shards},
         },
     },
     error::{
@@ -104,24 +104,15 @@ impl DeadLetterWriter {
             let Some(nacked) = self.context.dead_letter_queue.take() else { break };
             let shard = self.shards.get(&nacked.shard);
             match shard.map(|shard| (shard.dequeue(nacked.record_id, Recipient::DeadLetterWriter, now), shard)) {
-                Some((DeliveryDecision::Granted(..), shard))
+                Some((Dequeued::Granted(_), shard))
                     if shard.has_dead_letter(&nacked.record.extended_sequence_number()) =>
                 {
                     shard.settle_given_up(nacked.record_id, nacked.settlement);
                     self.context.on_dead_letter_done();
                 }
-                Some((DeliveryDecision::Granted(..), shard)) => self.start_write(shard, nacked, now),
-                Some((DeliveryDecision::NotNow, _)) => deferred.push(nacked),
-                Some((
-                    DeliveryDecision::Stale
-                    | DeliveryDecision::AlreadyAcked
-                    | DeliveryDecision::AckMarkMismatch
-                    | DeliveryDecision::EndsProgram { .. },
-                    _,
-                ))
-                | None => {
-                    self.context.on_dead_letter_done();
-                }
+                Some((Dequeued::Granted(_), shard)) => self.start_write(shard, nacked, now),
+                Some((Dequeued::NotNow, _)) => deferred.push(nacked),
+                Some((Dequeued::Stale, _)) | None => self.context.on_dead_letter_done(),
             }
         }
         let recheck_at = (!deferred.is_empty()).then(|| now + LEASE_RECHECK_DELAY);

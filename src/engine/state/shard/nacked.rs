@@ -13,10 +13,7 @@ use crate::{
         failures::nack::{Disposition, Nack, apply_assignment, decide},
         progress::{assignment::Assignment, settlement::SettlementNotifier, stage::ResequenceStage, tracker::RecordId},
         queues::events::{NackedRecord, Redelivery},
-        shard::{
-            consumer_side::DeliveryDecision,
-            inner::{Shard, ShardInner},
-        },
+        shard::inner::{Shard, ShardInner},
     },
     monitoring::status::warnings::{WarningCause, log_failure},
 };
@@ -31,6 +28,17 @@ pub(crate) enum Recipient {
     /// The task that writes dead letters. With `resume_from` or an ending of the library, it also writes while the
     /// shard drains.
     DeadLetterWriter,
+}
+
+/// Whether a [`Recipient`] gets a nacked record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Dequeued {
+    /// The record is in flight again, under this lease epoch.
+    Granted(u64),
+    /// The shard is paused, or its lease has expired but may still be renewed.
+    NotNow,
+    /// The record must be dropped.
+    Stale,
 }
 
 /// Why a record is yielded in an error.
@@ -124,24 +132,23 @@ impl Shard {
 
     /// Decides whether `recipient` may take a nacked record out of its queue, and marks the record as in flight if so.
     /// The recipient is the user for a redelivery, the stream if it gives the record up, or the dead-letter writer.
-    /// `NotNow` means that the shard is paused or its lease has expired. `Stale` means that the record must be dropped.
     ///
     /// The shard's bounds do not apply, because the record already counts as open.
-    pub(crate) fn dequeue(&self, record_id: RecordId, recipient: Recipient, now: Instant) -> DeliveryDecision {
+    pub(crate) fn dequeue(&self, record_id: RecordId, recipient: Recipient, now: Instant) -> Dequeued {
         let is_paused = recipient == Recipient::User && self.is_paused() && self.context.lifecycle.is_running();
         let is_allowed_in_drain = recipient == Recipient::DeadLetterWriter && self.context.drain_awaits_dead_letters();
         self.with_lock(|inner| {
             self.check_host_suspension(inner, now);
             let is_allowed = is_allowed_in_drain || inner.assignment(record_id.generation()).allows_delivery();
-            let Some(term) = inner.term.as_ref().filter(|_| is_allowed) else { return DeliveryDecision::Stale };
+            let Some(term) = inner.term.as_ref().filter(|_| is_allowed) else { return Dequeued::Stale };
             if is_paused || !term.timer.is_valid_at(now) {
-                return DeliveryDecision::NotNow;
+                return Dequeued::NotNow;
             }
             if !inner.tracker.redeliver(record_id) {
-                return DeliveryDecision::Stale;
+                return Dequeued::Stale;
             }
             inner.counts.redeliveries += u64::from(recipient == Recipient::User);
-            DeliveryDecision::Granted(record_id, term.held.epoch)
+            Dequeued::Granted(term.held.epoch)
         })
     }
 
