@@ -12,7 +12,7 @@ use std::{
 use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::{
     sync::Mutex,
-    time::{Duration, Instant, sleep, timeout},
+    time::{Duration, Instant, sleep},
 };
 
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
         chain::ErrorChain,
         service::{FailureKind, ServiceFailure},
     },
+    util::timer::notify_if_slow,
 };
 
 /// How long throttled calls are retried. At the account's rate limit, this is enough for 12,000 subscriptions to start.
@@ -77,13 +78,8 @@ impl DescribeLimiter {
             if guard.is_none() {
                 guard = Some(self.call_lock.lock().await);
             }
-            let (sent_at, mut call) = (Instant::now(), service.describe(stream));
-            let result = if let Ok(result) = timeout(MAX_LOCK_HOLD, &mut call).await {
-                result
-            } else {
-                guard = None;
-                call.await
-            };
+            let sent_at = Instant::now();
+            let result = notify_if_slow(MAX_LOCK_HOLD, service.describe(stream), || guard = None).await;
             let remaining = deadline.saturating_duration_since(Instant::now());
             match &result {
                 Err(failure) if failure.kind() == FailureKind::Throttled && !remaining.is_zero() => {
