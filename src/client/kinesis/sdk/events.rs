@@ -61,14 +61,12 @@ impl BodyTaker {
         let taken = lock(&self.0).take();
         let (mut frames, to_sdk) = taken.ok_or_else(|| connection_failure("the response has no body".into()))?;
         frames.peek_length().await.map_err(connection_failure)?;
-        let next = async |events: Option<EventReader>| {
-            let mut events = events?;
-            let incoming = events.next().await.transpose()?;
-            let is_ok = incoming.is_ok();
-            Some((incoming, is_ok.then_some(events)))
+        let next = async |mut events: EventReader| {
+            let item = events.next().await?;
+            Ok::<_, ServiceFailure>(item.map(|item| (item, events)))
         };
         let events = EventReader { frames, to_sdk, output, log, state: EventReaderState::Unannounced };
-        Ok(stream::unfold(Some(events), next).boxed())
+        Ok(stream::try_unfold(events, next).boxed())
     }
 }
 
