@@ -121,7 +121,7 @@ fn classify_service_error(meta: &ErrorMetadata, status: u16) -> (FailureKind, St
 /// The service uses the same codes for a signature that does not match and for a signature whose timestamp is too old
 /// or in the future, for example after the process was suspended. Only the message distinguishes the two. A bad
 /// timestamp is not classified as a denial, because the next signature will be valid.
-pub(crate) fn kind_from_code_and_message(code: &str, message: Option<&str>) -> Option<FailureKind> {
+fn kind_from_code_and_message(code: &str, message: Option<&str>) -> Option<FailureKind> {
     let is_signature_time_error = || {
         let message = message.unwrap_or_default();
         ["Signature expired", "Signature not yet current"].iter().any(|text| message.contains(text))
@@ -136,6 +136,13 @@ pub(crate) fn kind_from_code_and_message(code: &str, message: Option<&str>) -> O
 /// instead of Kinesis, or because the server closed the connection partway through.
 fn classify_unreadable_response(status: u16) -> (FailureKind, String) {
     (kind_from_status(status), format!("HTTP {status} with an answer that cannot be read"))
+}
+
+/// Returns the failure for an error inside a successful response: a PutRecords entry, or a frame of an event stream.
+pub(crate) fn embedded_failure(action: Action, code: &str, message: Option<&str>) -> ServiceFailure {
+    let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
+    let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
+    ServiceFailure::new(action, kind, detail)
 }
 
 /// Returns the failure for a successful response that is missing a required value. `missing` names that value.

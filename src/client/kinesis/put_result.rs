@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use crate::{
     client::{
-        aws::classify::{kind_from_code_and_message, missing_field_failure},
+        aws::classify::{embedded_failure, missing_field_failure},
         kinesis::PutReceipt,
     },
-    error::service::{Action, CallTarget, FailureKind, ServiceFailure},
+    error::service::{Action, CallTarget, ServiceFailure},
     types::id::{SequenceNumber, ShardId},
 };
 
@@ -59,10 +59,7 @@ impl PutResult<'_> {
         let Some(code) = self.code.as_deref() else {
             return self.receipt().ok_or_else(|| missing_field_failure(Action::PutRecords, "sequence number"));
         };
-        let message = self.message.as_deref();
-        let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
-        let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
-        Err(ServiceFailure::new(Action::PutRecords, kind, detail))
+        Err(embedded_failure(Action::PutRecords, code, self.message.as_deref()))
     }
 }
 

@@ -30,7 +30,7 @@ use http_body_util::StreamBody;
 use super::{convert_child_shard, records::convert_records};
 use crate::{
     client::{
-        aws::classify::kind_from_code_and_message,
+        aws::classify::embedded_failure,
         kinesis::{
             fan_out::{FanOutEvent, FanOutItem, FanOutStream, MAX_UNANNOUNCED_BYTES},
             frames::FrameReader,
@@ -211,12 +211,10 @@ where
     R: fmt::Debug + Send + Sync + 'static,
 {
     let Some(service_error) = error.as_service_error() else { return connection_failure(error.into()) };
-    let (code, message) = (error_code(service_error), service_error.message());
-    let kind = kind_from_code_and_message(code, message).unwrap_or(FailureKind::Other);
-    let detail = message.map_or_else(|| code.to_owned(), |message| format!("{code}: {message}"));
-    let failure = ServiceFailure::new(Action::SubscribeToShard, kind, detail).with_included_source(error);
+    let failure = embedded_failure(Action::SubscribeToShard, error_code(service_error), service_error.message());
+    let failure = failure.with_included_source(error);
     // The service routinely ends healthy subscriptions with an internal failure, so treat that as a lost connection.
-    if kind == FailureKind::Unavailable { failure.with_lost_connection() } else { failure }
+    if failure.kind() == FailureKind::Unavailable { failure.with_lost_connection() } else { failure }
 }
 
 /// Returns the error code of an event stream error. The code arrives in a frame header, which the SDK uses only to
