@@ -56,17 +56,13 @@ fn is_connection_lost<E>(error: &SdkError<E, HttpResponse>) -> bool {
 /// the starting position, because earlier calls have shown that the stream and the shard are valid. The caller then
 /// reports `FailureKind::InvalidPosition`.
 fn is_invalid_argument<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    matches!(
-        error,
-        SdkError::ServiceError(response) if response.err().meta().code() == Some("InvalidArgumentException")
-    )
+    error.code() == Some("InvalidArgumentException")
 }
 
 /// Returns whether the service recognizes the credentials but does not authorize this call. Any other denial means that
 /// the service rejects the credentials themselves, as it does for a few seconds after they are created or rotated. A
 /// publisher retries only that second kind of denial.
 fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> bool {
-    let SdkError::ServiceError(response) = error else { return false };
     let forbidden_codes = [
         "AccessDenied",
         "AccessDeniedException",
@@ -75,7 +71,7 @@ fn is_action_forbidden<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse
         "NotAuthorized",
         "OptInRequired",
     ];
-    response.err().meta().code().is_some_and(|code| forbidden_codes.contains(&code))
+    error.code().is_some_and(|code| forbidden_codes.contains(&code))
 }
 
 /// Returns the failure kind and a description for an error from any AWS service. If no response arrived, the

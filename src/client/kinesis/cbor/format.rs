@@ -134,8 +134,7 @@ pub(in crate::client::kinesis) fn classify_refusal<E: ProvideErrorMetadata>(
     error: &SdkError<E, HttpResponse>,
 ) -> Option<CborRefusal> {
     let response = error.raw_response().filter(|response| !is_cbor(response))?;
-    let code = error.as_service_error().and_then(|error| error.meta().code());
-    match (code, response.status().as_u16()) {
+    match (error.code(), response.status().as_u16()) {
         (Some("SerializationException" | "UnknownOperationException"), _) | (None, 406 | 415 | 501) => {
             Some(CborRefusal::Definite)
         }
