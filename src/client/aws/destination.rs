@@ -1,7 +1,7 @@
 //! Reports the endpoint to which a request is actually sent. The SDK resolves the host from the region, the account and
 //! the environment, and a client's configuration does not expose the result.
 
-use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 use aws_smithy_runtime_api::{
     box_error::BoxError,
@@ -14,10 +14,18 @@ use aws_smithy_types::config_bag::ConfigBag;
 
 use crate::client::aws::config::redact_endpoint;
 
-/// An interceptor that calls a function before each attempt, with the endpoint redacted for logging.
-pub(crate) struct OnDestination<F>(pub(crate) F);
+/// An interceptor that records the endpoint of one call's first attempt. Clones share the recorded endpoint.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OnDestination(Arc<OnceLock<String>>);
 
-impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
+impl OnDestination {
+    /// Returns the endpoint, redacted for logging, or `None` if no attempt has been sent.
+    pub(crate) fn get(&self) -> Option<&str> {
+        self.0.get().map(String::as_str)
+    }
+}
+
+impl Intercept for OnDestination {
     fn name(&self) -> &'static str {
         "OnDestination"
     }
@@ -28,7 +36,7 @@ impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        self.0(destination(context));
+        self.0.get_or_init(|| destination(context));
         Ok(())
     }
 }
@@ -36,10 +44,4 @@ impl<F: Fn(String) + Send + Sync> Intercept for OnDestination<F> {
 /// Returns the URL that the SDK has resolved for an attempt, in a form that may be logged.
 pub(crate) fn destination(context: &BeforeTransmitInterceptorContextRef<'_>) -> String {
     redact_endpoint(context.request().uri().trim_end_matches('/'))
-}
-
-impl<F> fmt::Debug for OnDestination<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OnDestination").finish_non_exhaustive()
-    }
 }

@@ -7,12 +7,7 @@
 //! **Timeouts.** Each attempt of a call has a timeout (`call_timeout`, 30 s by default), unless the user's
 //! configuration sets a different timeout. A call waits for credentials before its first attempt starts.
 
-use std::{
-    env,
-    error::Error,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{env, error::Error, sync::Arc, time::Duration};
 
 use aws_config::SdkConfig;
 use aws_sdk_kinesis::{
@@ -177,11 +172,9 @@ impl Service for SdkService {
             self.wait_for_credentials(Action::DescribeStreamSummary).await?;
             let (time, StreamParams { name, arn }) = (ResponseTime::default(), StreamParams::new(stream));
             let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
-            let endpoint = Arc::new(OnceLock::<String>::new());
-            let endpoint_cell = Arc::clone(&endpoint);
-            let destination = OnDestination(move |url: String| _ = endpoint_cell.set(url));
-            let call = call.customize().interceptor(time.clone()).interceptor(destination);
-            let warn = || self.warn_no_response(stream, endpoint.get().map(String::as_str));
+            let destination = OnDestination::default();
+            let call = call.customize().interceptor(time.clone()).interceptor(destination.clone());
+            let warn = || self.warn_no_response(stream, destination.get());
             let output = notify_if_slow(DESCRIBE_WARNING_DELAY, Box::pin(call.send()), warn).await;
             let output = output.map_err(|error| self.classify_error(Action::DescribeStreamSummary, error))?;
             let Some(summary) = output.stream_description_summary else {
