@@ -68,10 +68,7 @@ impl FanOutService for SdkService {
             let described = output.consumer_description;
             let described =
                 described.ok_or_else(|| missing_field_failure(Action::DescribeStreamConsumer, "consumer"))?;
-            Ok(RegisteredConsumer {
-                arn: described.consumer_arn.into(),
-                status: convert_consumer_status(&described.consumer_status),
-            })
+            Ok(convert_consumer(described.consumer_arn, &described.consumer_status))
         })
     }
 
@@ -83,10 +80,7 @@ impl FanOutService for SdkService {
                 call.send().await.map_err(|error| self.classify_error(Action::RegisterStreamConsumer, error))?;
             let consumer =
                 output.consumer.ok_or_else(|| missing_field_failure(Action::RegisterStreamConsumer, "consumer"))?;
-            Ok(RegisteredConsumer {
-                arn: consumer.consumer_arn.into(),
-                status: convert_consumer_status(&consumer.consumer_status),
-            })
+            Ok(convert_consumer(consumer.consumer_arn, &consumer.consumer_status))
         })
     }
 
@@ -141,13 +135,14 @@ impl FanOutService for SdkService {
     }
 }
 
-/// Converts the SDK's status of a fan-out consumer. An unknown status counts as still being created.
-fn convert_consumer_status(status: &types::ConsumerStatus) -> ConsumerStatus {
-    match status {
+/// Converts the SDK's description of a fan-out consumer. An unknown status counts as still being created.
+fn convert_consumer(arn: String, status: &types::ConsumerStatus) -> RegisteredConsumer {
+    let status = match status {
         types::ConsumerStatus::Active => ConsumerStatus::Active,
         types::ConsumerStatus::Deleting => ConsumerStatus::Deleting,
         _ => ConsumerStatus::Creating,
-    }
+    };
+    RegisteredConsumer { arn: arn.into(), status }
 }
 
 #[cfg(test)]
