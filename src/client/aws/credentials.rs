@@ -307,11 +307,7 @@ impl BackgroundCredentials {
                 },
             }
         };
-        let task_ended_error = || LoadError::new("the task that loaded the credentials ended");
-        let result = load.clone().await.unwrap_or_else(|_| Err(task_ended_error()));
-        // The load task clears `in_flight` itself, unless it panicked or was dropped with its runtime.
-        lock(&self.0.state).in_flight.take_if(|current| current.ptr_eq(&load));
-        result
+        load.await.unwrap_or_else(|_| Err(LoadError::new("the task that loaded the credentials ended")))
     }
 
     /// Spawns a task that loads credentials and updates the cache. Returns a shared future for the result.
