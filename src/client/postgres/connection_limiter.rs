@@ -16,7 +16,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::util::pool_wait::track_pool_wait;
+use crate::util::{on_drop::OnDrop, pool_wait::track_pool_wait};
 
 const SUSPEND_DURATION: Duration = Duration::from_secs(15);
 
@@ -69,24 +69,14 @@ impl ConnectionLimiter {
                  limit of the server or the role"
             );
         }
-        let suspended = SuspendedPermit { active_permits: Arc::clone(&self.active_permits), _permit: permit };
+        // The permit becomes active again when it is dropped, even if that is because its runtime shuts down.
+        let active_permits = Arc::clone(&self.active_permits);
+        let suspended = (OnDrop(move || _ = active_permits.fetch_add(1, Relaxed)), permit);
         tokio::spawn(async move {
             sleep(SUSPEND_DURATION).await;
             drop(suspended);
         });
         true
-    }
-}
-
-/// A suspended permit, which becomes active again when it is dropped, even if that is because its runtime shuts down.
-struct SuspendedPermit {
-    active_permits: Arc<AtomicUsize>,
-    _permit: ConnectionPermit,
-}
-
-impl Drop for SuspendedPermit {
-    fn drop(&mut self) {
-        self.active_permits.fetch_add(1, Relaxed);
     }
 }
 
