@@ -114,12 +114,12 @@ pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue
     }
     let value = match wire_type {
         0 => read_varint(input).map(ProtobufValue::Varint)?,
-        1 => read_bytes(input, 8).map(|_| ProtobufValue::Fixed)?,
+        1 => input.split_off(..8).map(|_| ProtobufValue::Fixed)?,
         2 => {
             let length = usize::try_from(read_varint(input)?).ok()?;
-            ProtobufValue::Bytes(read_bytes(input, length)?)
+            ProtobufValue::Bytes(input.split_off(..length)?)
         }
-        5 => read_bytes(input, 4).map(|_| ProtobufValue::Fixed)?,
+        5 => input.split_off(..4).map(|_| ProtobufValue::Fixed)?,
         _ => return None,
     };
     Some((number, value))
@@ -129,20 +129,13 @@ pub(super) fn read_field<'a>(input: &mut &'a [u8]) -> Option<(u64, ProtobufValue
 fn read_varint(input: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for index in 0..10 {
-        let (byte, rest) = input.split_first()?;
-        *input = rest;
+        let byte = input.split_off_first()?;
         number |= u64::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
             return Some(number);
         }
     }
     None
-}
-
-fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
-    let (front, rest) = input.split_at_checked(length)?;
-    *input = rest;
-    Some(front)
 }
 
 #[cfg(test)]
