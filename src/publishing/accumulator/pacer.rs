@@ -10,7 +10,7 @@
 //! no shard id, so the entry joins the lane of the nearest known shard. If that guess is wrong, the records that really
 //! belong to that shard still bypass the lane.
 
-use std::{collections::BTreeMap, mem, ops::RangeInclusive};
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tokio::time::{Duration, Instant};
 
@@ -198,11 +198,6 @@ impl<T> Pacer<T> {
     /// Removes and returns the matching entries from all backlogs.
     pub(super) fn remove(&mut self, matches: impl Fn(&QueuedEntry<T>) -> bool) -> Vec<QueuedEntry<T>> {
         self.lanes.values_mut().flat_map(|lane| lane.backlog.remove(&matches)).collect()
-    }
-
-    /// Removes all lanes, and returns their entries.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = QueuedEntry<T>> {
-        mem::take(&mut self.lanes).into_values().flat_map(|lane| lane.backlog.into_entries())
     }
 
     /// Returns the lane to which the result of an entry for `shard` is attributed, if that lane covers the entry's

@@ -72,10 +72,6 @@ impl<T> ShardBacklog<T> {
         removed.into_iter().map(|(entry, _)| entry).collect()
     }
 
-    pub(super) fn into_entries(self) -> impl Iterator<Item = QueuedEntry<T>> {
-        self.queues.into_iter().flatten().map(|(_, (entry, _))| entry)
-    }
-
     /// Returns, for each non-empty queue of a throttled shard's backlog, its index, its oldest entry, and the effective
     /// start of that entry's delivery timeout, which excludes the time that the entry waited while the shard was still
     /// storing records.
