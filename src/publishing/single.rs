@@ -111,8 +111,7 @@ impl SingleRecord {
 impl Drop for SingleRecord {
     fn drop(&mut self) {
         // If the future was dropped before the record had a result, count the record as interrupted in the metrics.
-        let interrupted = KinesisError::Interrupted { stream: self.accumulator.stream() };
-        self.accumulator.abandon(&interrupted);
+        self.accumulator.abandon();
         self.meter.finish(|| self.accumulator.stats(Instant::now()));
     }
 }

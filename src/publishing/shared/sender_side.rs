@@ -107,7 +107,7 @@ impl SinkShared {
         let mut state = self.state();
         state.is_sender_stopped = true;
         state.admit_all(now);
-        state.accumulator.abandon(&self.interrupted_error());
+        state.accumulator.abandon();
         let settled = state.take_settled(now);
         state.relays.abandon();
         let given_back = mem::take(&mut state.relays.outbox.to_give_back);
