@@ -2,11 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{
-    client::{kinesis::BatchWriter, wire::envelope},
-    error::KinesisError,
-    publishing::record::Outgoing,
-};
+use crate::{client::wire::envelope, error::KinesisError, publishing::record::Outgoing};
 
 /// The approximate memory that a record uses in addition to its data and key, in bytes.
 const RECORD_OVERHEAD: usize = 256;
@@ -102,13 +98,6 @@ impl PreparedRecord {
     /// Returns the bytes of the sink's capacity that the record reserves until it is settled.
     pub(super) fn reservation_size(&self) -> usize {
         self.size().max(MIN_RECORD_COST) + RECORD_OVERHEAD
-    }
-
-    /// Appends a Kinesis record with this record's keys to `request`. Its data is `aggregate` if given, and otherwise
-    /// this record's own data.
-    #[inline]
-    pub(super) fn write(&self, request: &mut BatchWriter, aggregate: Option<&[u8]>) {
-        request.push(self.partition_key(), self.explicit_hash_key(), aggregate.unwrap_or_else(|| self.data()));
     }
 
     /// Reconstructs the record as it was submitted. A `PublishError` returns it to the caller.

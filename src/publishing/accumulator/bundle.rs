@@ -93,7 +93,9 @@ impl<T> Bundle<T> {
     #[inline]
     pub(super) fn write(&self, request: &mut BatchWriter) {
         let aggregate = self.is_aggregate().then(|| self.aggregate());
-        self.first.first.record.write(request, aggregate.as_deref());
+        let record = &self.first.first.record;
+        let data = aggregate.as_deref().unwrap_or_else(|| record.data());
+        request.push(record.partition_key(), record.explicit_hash_key(), data);
     }
 
     /// Encodes the records of all entries as one aggregated record in the KPL format.
