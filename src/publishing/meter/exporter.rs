@@ -7,32 +7,31 @@ use tokio::time::{Duration, Instant};
 use super::oldest::OldestAge;
 use crate::{
     monitoring::status::recorders::{MetricKind, Series, Unit, describe},
-    publishing::stats::{PublishFailures, PublishStats},
+    publishing::stats::PublishStats,
 };
 
 /// How often the statistics are exported.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A metric name or label value, with the function that reads its number from the statistics.
-type StatGetter<S> = (&'static str, fn(&S) -> u64);
-
-const TOTALS: [StatGetter<PublishStats>; 4] = [
-    ("kinesis_producer_records_total", |stats| stats.published),
-    ("kinesis_producer_bytes_total", |stats| stats.bytes),
-    ("kinesis_producer_retries_total", |stats| stats.retries),
-    ("kinesis_producer_throttles_total", |stats| stats.throttles),
-];
+/// Reads the number of a metric from the statistics.
+type StatGetter = fn(&PublishStats) -> u64;
 
 const FAILED_METRIC: &str = "kinesis_producer_failed_total";
-const FAILURE_KINDS: [StatGetter<PublishFailures>; 5] = [
-    ("refused", |failures| failures.refused),
-    ("denied", |failures| failures.denied),
-    ("missing_stream", |failures| failures.missing_stream),
-    ("gave_up", |failures| failures.gave_up),
-    ("interrupted", |failures| failures.interrupted),
+
+/// The name of each counter, its label `kind` if it has one, and its number.
+const COUNTERS: [(&str, Option<&str>, StatGetter); 9] = [
+    ("kinesis_producer_records_total", None, |stats| stats.published),
+    ("kinesis_producer_bytes_total", None, |stats| stats.bytes),
+    ("kinesis_producer_retries_total", None, |stats| stats.retries),
+    ("kinesis_producer_throttles_total", None, |stats| stats.throttles),
+    (FAILED_METRIC, Some("refused"), |stats| stats.failures.refused),
+    (FAILED_METRIC, Some("denied"), |stats| stats.failures.denied),
+    (FAILED_METRIC, Some("missing_stream"), |stats| stats.failures.missing_stream),
+    (FAILED_METRIC, Some("gave_up"), |stats| stats.failures.gave_up),
+    (FAILED_METRIC, Some("interrupted"), |stats| stats.failures.interrupted),
 ];
 
-const GAUGES: [StatGetter<PublishStats>; 3] = [
+const GAUGES: [(&str, StatGetter); 3] = [
     ("kinesis_producer_in_flight", |stats| stats.in_flight),
     ("kinesis_producer_in_flight_bytes", |stats| stats.in_flight_bytes as u64),
     ("kinesis_producer_waiting", |stats| stats.waiting as u64),
@@ -63,8 +62,7 @@ const METRICS: [(&str, MetricKind, Unit, &str); 10] = [
 /// Exports the metrics of one sink, or of one call to `Publisher::publish`.
 pub(in crate::publishing) struct PublishMeter {
     labels: [(&'static str, Arc<str>); 1],
-    totals: Vec<Series>,
-    failed: Vec<Series>,
+    counters: Vec<Series>,
     gauges: Vec<Series>,
     oldest: Series,
     oldest_age: OldestAge,
@@ -76,8 +74,7 @@ pub(in crate::publishing) struct PublishMeter {
 /// The values at the last export, from which the next export computes its changes.
 #[derive(Clone, Copy, Default)]
 struct ExportedValues {
-    totals: [u64; TOTALS.len()],
-    failed: [u64; FAILURE_KINDS.len()],
+    counters: [u64; COUNTERS.len()],
     gauges: [u64; GAUGES.len()],
 }
 
@@ -90,9 +87,10 @@ impl PublishMeter {
     /// Creates the `PublishMeter` that exports one sender's publishing metrics, labelled with `stream`.
     pub(in crate::publishing) fn new(stream: &Arc<str>) -> Self {
         let labels = [("stream", Arc::clone(stream))];
+        let counters =
+            COUNTERS.map(|(name, kind, _)| Series::new(name, &labels, kind.map(|kind| ("kind", kind)).as_slice()));
         let mut meter = Self {
-            totals: TOTALS.map(|(name, _)| Series::new(name, &labels, &[])).into(),
-            failed: FAILURE_KINDS.map(|(kind, _)| Series::new(FAILED_METRIC, &labels, &[("kind", kind)])).into(),
+            counters: counters.into(),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[])).into(),
             oldest: Series::new(OLDEST_METRIC, &labels, &[]),
             oldest_age: OldestAge::new(stream),
@@ -136,8 +134,7 @@ impl PublishMeter {
     /// Exports `stats` immediately, regardless of `EXPORT_INTERVAL`.
     fn update(&mut self, stats: &PublishStats) {
         let current = ExportedValues {
-            totals: TOTALS.map(|(_, read)| read(stats)),
-            failed: FAILURE_KINDS.map(|(_, read)| read(&stats.failures)),
+            counters: COUNTERS.map(|(.., read)| read(stats)),
             gauges: GAUGES.map(|(_, read)| read(stats)),
         };
         self.export_changes(current);
@@ -151,10 +148,7 @@ impl PublishMeter {
     /// cached handle would then be lost.
     fn export_changes(&mut self, current: ExportedValues) {
         let before = std::mem::replace(&mut self.exported, current);
-        for (series, (current, before)) in self.totals.iter().zip(current.totals.into_iter().zip(before.totals)) {
-            series.counter().increment(current - before);
-        }
-        for (series, (current, before)) in self.failed.iter().zip(current.failed.into_iter().zip(before.failed)) {
+        for (series, (current, before)) in self.counters.iter().zip(current.counters.into_iter().zip(before.counters)) {
             series.counter().increment(current - before);
         }
         for (series, (current, before)) in self.gauges.iter().zip(current.gauges.into_iter().zip(before.gauges)) {
@@ -188,11 +182,9 @@ mod tests {
         let described: Vec<&str> =
             METRICS.iter().filter_map(|(name, ..)| name.strip_prefix("kinesis_producer_")).collect();
         assert_eq!(documented, described);
-        let exported =
-            TOTALS.map(|(name, _)| name).into_iter().chain([FAILED_METRIC]).chain(GAUGES.map(|(name, _)| name));
-        assert_eq!(
-            exported.chain([OLDEST_METRIC, CALL_DURATION_METRIC]).collect::<Vec<_>>(),
-            METRICS.map(|(name, ..)| name)
-        );
+        let names = COUNTERS.map(|(name, ..)| name).into_iter().chain(GAUGES.map(|(name, _)| name));
+        let mut exported: Vec<_> = names.chain([OLDEST_METRIC, CALL_DURATION_METRIC]).collect();
+        exported.dedup();
+        assert_eq!(exported, METRICS.map(|(name, ..)| name));
     }
 }
