@@ -229,14 +229,8 @@ impl From<Record> for Outgoing {
     fn from(record: Record) -> Self {
         let explicit_hash_key = record.explicit_hash_key().and_then(|key| key.parse().ok());
         let Record { payload, headers, partition_key, sequence_number, .. } = record;
-        Self {
-            partition_key: partition_key.map_or_else(|| sequence_number.to_string(), String::from),
-            payload,
-            headers: headers.into_iter().collect(),
-            explicit_hash_key,
-            ordering_sequence_number: None,
-            lacks_payload: false,
-        }
+        let partition_key = partition_key.map_or_else(|| sequence_number.to_string(), String::from);
+        Self { headers: headers.into_iter().collect(), explicit_hash_key, ..Self::new(partition_key, payload) }
     }
 }
 
