@@ -138,7 +138,17 @@ impl KinesisBroker {
     /// Creates a broker that loads its configuration from the SDK's standard chain: environment, profile, web identity,
     /// container, instance.
     pub fn new() -> Self {
-        Self::with_config(None)
+        Self {
+            config: None,
+            settings: ConnectionSettings::default(),
+            identity: BrokerIdentity { consumer: None, owner: Uuid::new_v4().to_string().into() },
+            store: BrokerLeaseStore::default(),
+            closes_on_signals: false,
+            connection: Arc::default(),
+            clones: Arc::default(),
+            #[cfg(feature = "cloudwatch-metrics")]
+            reporter: None,
+        }
     }
 
     /// Creates a broker that uses `config`, including its timeouts and retries. The one exception is that the SDK never
@@ -166,21 +176,7 @@ impl KinesisBroker {
     /// [`endpoint`](Self::endpoint), [`region`](Self::region) and [`test_credentials`](Self::test_credentials) take
     /// precedence over `config`.
     pub fn from_config(config: SdkConfig) -> Self {
-        Self::with_config(Some(Box::new(config)))
-    }
-
-    fn with_config(config: Option<Box<SdkConfig>>) -> Self {
-        Self {
-            config,
-            settings: ConnectionSettings::default(),
-            identity: BrokerIdentity { consumer: None, owner: Uuid::new_v4().to_string().into() },
-            store: BrokerLeaseStore::default(),
-            closes_on_signals: false,
-            connection: Arc::default(),
-            clones: Arc::default(),
-            #[cfg(feature = "cloudwatch-metrics")]
-            reporter: None,
-        }
+        Self { config: Some(Box::new(config)), ..Self::new() }
     }
 
     /// Sets the URL of a server to use instead of AWS, for example `http://127.0.0.1:4567`. Not set by default.
