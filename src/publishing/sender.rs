@@ -76,11 +76,11 @@ impl Sender {
         let (mut calls, mut listings) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut searches = FuturesUnordered::new();
         loop {
-            let SenderStep { requests, listing, search, service, wake_at, is_done } = shared.step();
+            let SenderStep { requests, listing, search, wake_at, is_done } = shared.step();
             searches.extend(search.map(SuccessorSearch::run));
-            if let Some(service) = service {
-                calls.extend(requests.into_iter().map(|request| send_request(&service, &shared.stream, request)));
-                listings.extend(listing.map(|request| fetch_listing(service, shared, request)));
+            if let Some(service) = shared.service.get() {
+                calls.extend(requests.into_iter().map(|request| send_request(service, &shared.stream, request)));
+                listings.extend(listing.map(|request| fetch_listing(Arc::clone(service), shared, request)));
             }
             if is_done {
                 return;

@@ -53,7 +53,7 @@ pub(super) struct SinkShared {
     pub(super) connection: Arc<Connection>,
     state: Mutex<SinkState>,
     /// The service client, cached at the first record so that accepted records are sent even if the connection closes.
-    service: OnceLock<Arc<dyn Service>>,
+    pub(super) service: OnceLock<Arc<dyn Service>>,
     /// Wakes the sender when there may be something to send.
     sender_notify: Notify,
     /// The serial before which all records are settled. Modifying it wakes flushes, and submitters that wait for

@@ -1,12 +1,11 @@
 //! The methods of `SinkShared` that the sender task calls.
 
-use std::{mem, sync::Arc};
+use std::mem;
 
 use tokio::time::Instant;
 
 use super::SinkShared;
 use crate::{
-    client::kinesis::Service,
     delivery::relayed::SourceId,
     publishing::{
         accumulator::{PutRequest, PutResponse, SettledRecord},
@@ -23,7 +22,6 @@ pub(in crate::publishing) struct SenderStep {
     pub(in crate::publishing) requests: Vec<PutRequest>,
     pub(in crate::publishing) listing: Option<ListRequest>,
     pub(in crate::publishing) search: Option<SuccessorSearch>,
-    pub(in crate::publishing) service: Option<Arc<dyn Service>>,
     pub(in crate::publishing) wake_at: Option<Instant>,
     /// Whether the sender should stop, because nothing is left to send and no handle remains.
     pub(in crate::publishing) is_done: bool,
@@ -55,7 +53,6 @@ impl SinkShared {
             requests,
             listing,
             search: state.relays.take_search(now),
-            service: self.service.get().cloned(),
             wake_at: state.accumulator.next_wakeup(now).into_iter().chain(state.relays.next_wakeup()).min(),
             is_done: state.is_closed && state.accumulator.is_empty() && state.relays.held_back_count() == 0,
         };
