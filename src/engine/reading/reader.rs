@@ -265,11 +265,17 @@ impl ShardReader {
         &self.opening
     }
 
-    /// Makes one attempt to open the first source. A failure is reported, and counts towards giving up. Call
-    /// [`resolve_latest`](Self::resolve_latest) afterwards.
+    /// Makes one attempt to claim the sink, if required, and to open the first source. A failure is reported, and
+    /// counts towards giving up. Call [`resolve_latest`](Self::resolve_latest) afterwards.
     pub(crate) async fn open(&mut self) {
         let span = self.span.clone();
-        self.open_first().instrument(span).await;
+        let attempt = async {
+            if self.try_claim_sink().await == SinkClaimOutcome::Claimed && !matches!(self.cursor, ReadCursor::End(_)) {
+                // Ignore the returned step: after a single failure, the read loop retries.
+                self.reopen().await;
+            }
+        };
+        attempt.instrument(span).await;
     }
 
     /// Replaces a `LATEST` origin with the fixed `origin`, so that a later iterator does not start at a later tip and
@@ -291,26 +297,6 @@ impl ShardReader {
             let repeats = repeats.filter(|repeats| *repeats > 0);
             let origin = origin.to_string();
             tracing::info!(%shard, epoch, origin, decided_by, position, passes_over, repeats, "opened the shard");
-        }
-    }
-
-    /// Makes one attempt to claim the sink, if required, and to open the first source. On success, resolves a `LATEST`
-    /// origin to the service time of the response. After a failure, the read loop retries.
-    async fn open_first(&mut self) {
-        if self.try_claim_sink().await != SinkClaimOutcome::Claimed || matches!(self.cursor, ReadCursor::End(_)) {
-            return;
-        }
-        let sent_at = Instant::now();
-        self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
-        match self.open_source().await {
-            Ok(opened) => {
-                if let Some(service_time) = opened.now {
-                    self.resolve_latest(Origin::Timestamp(tip_timestamp(service_time.0)));
-                }
-                self.set_source(opened.source);
-            }
-            // Ignore the returned step: a single failure does not stop the reader.
-            Err(failure) => drop(self.on_open_failure(failure, sent_at).await),
         }
     }
 
@@ -363,19 +349,23 @@ impl ShardReader {
     }
 
     /// Opens a new iterator or fan-out subscription at the position where reading continues (R8), and resets the checks
-    /// that apply to a single source.
+    /// that apply to a single source. Resolves a `LATEST` origin to the service time of the response.
     async fn reopen(&mut self) -> ReadStep {
         self.wait_until_resubscribable().await;
         let sent_at = Instant::now();
         self.shard.update_counts(|counts| counts.on_call_sent(sent_at, false));
         match self.open_source().await {
             Ok(opened) => {
+                if let Some(service_time) = opened.now {
+                    self.resolve_latest(Origin::Timestamp(tip_timestamp(service_time.0)));
+                }
                 if let ReadSource::Iterator(_) = &opened.source {
                     // Polling advances only `resume_at`. Reopening at the last event's continuation would repeat the
                     // polled records.
                     self.fan_out = FanOutReaderState::default();
                 }
-                self.set_source(opened.source);
+                self.shard.update_counts(ShardCounts::on_position_resolved);
+                (self.cursor, self.iterator_issued_at) = (ReadCursor::Open(opened.source), Instant::now());
                 self.has_read_since_open = false;
                 self.refused_position = RefusedPositionDetector::default();
                 self.stuck_iterator = StuckIteratorDetector::default();
@@ -383,11 +373,6 @@ impl ShardReader {
             }
             Err(failure) => self.on_open_failure(failure, sent_at).await,
         }
-    }
-
-    fn set_source(&mut self, source: ReadSource) {
-        self.shard.update_counts(ShardCounts::on_position_resolved);
-        (self.cursor, self.iterator_issued_at) = (ReadCursor::Open(source), Instant::now());
     }
 
     async fn open_source(&mut self) -> Result<OpenedSource, ServiceFailure> {
