@@ -60,7 +60,7 @@ impl ReadResponse {
 impl ShardReader {
     /// `grant` is the budget reservation for the records. Returns `Retry` if the response is discarded or has nothing
     /// to deliver.
-    pub(super) async fn on_response(&mut self, response: ReadResponse, grant: Option<ReadGrant>) -> ReadStep {
+    pub(super) async fn on_response(&mut self, mut response: ReadResponse, grant: Option<ReadGrant>) -> ReadStep {
         let may_show_expiry = !response.records.is_empty() || !self.has_read_since_open;
         if may_show_expiry && !self.check_continuity(&response).await {
             self.shard.update_counts(ShardCounts::clear_unanswered);
@@ -69,7 +69,8 @@ impl ShardReader {
             self.record_read_outcome(response.limit, ReadOutcome::Page { bytes: response.records.bytes(), lag });
             return ReadStep::Retry;
         }
-        let (facts, ReadResponse { mut records, next, response_lag, limit, requested_at }) = self.cut_at_stop(response);
+        let facts = self.cut_at_stop(&mut response);
+        let ReadResponse { mut records, next, response_lag, limit, requested_at } = response;
         let stop = self.context.stop_point.get();
         let (is_at_tip, has_read_all) = (facts.is_at_tip(), facts.has_read_all(stop));
         self.has_ended = facts.has_ended_now();
@@ -174,9 +175,9 @@ impl ShardReader {
     }
 
     /// Removes the records beyond the stop point of a bounded read, if any. Returns the facts from which every reader,
-    /// bounded or not, decides whether to continue, reopen, stop or end, together with the truncated response.
-    fn cut_at_stop(&self, mut response: ReadResponse) -> (PageFacts, ReadResponse) {
-        let ReadResponse { records, next, response_lag, limit, .. } = &mut response;
+    /// bounded or not, decides whether to continue, reopen, stop or end.
+    fn cut_at_stop(&self, response: &mut ReadResponse) -> PageFacts {
+        let ReadResponse { records, next, response_lag: behind, limit, .. } = response;
         let fill =
             match self.context.stop_point.get().and_then(|stop| stop.cut_index(&self.shard.id, records.positions())) {
                 Some(kept) => {
@@ -197,19 +198,7 @@ impl ShardReader {
         let tip_time = self.estimate_at_request.max(self.context.job.start.get().map(|start| start.at));
         let now = self.context.service_clock.lower_bound(Instant::now());
         let (next_tip_time, is_closed) = (if limit.is_some() { now } else { tip_time }, self.shard.view().is_closed());
-        (
-            PageFacts {
-                link,
-                fill,
-                behind: *response_lag,
-                is_closed,
-                had_ended: self.has_ended,
-                tip_time,
-                next_tip_time,
-                now,
-            },
-            response,
-        )
+        PageFacts { link, fill, behind: *behind, is_closed, had_ended: self.has_ended, tip_time, next_tip_time, now }
     }
 
     /// Unpacks the page's aggregated records as the `aggregates` setting specifies (R12). `settled` is the number of
