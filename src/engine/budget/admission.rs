@@ -44,7 +44,7 @@ use crate::{
         estimate::{Forecast, ResponseSizeStats},
         parked::{ParkId, ParkedPages},
     },
-    util::{mutex::lock, on_drop::OnDrop},
+    util::{count_guard::CountGuard, mutex::lock, on_drop::OnDrop},
 };
 
 /// The maximum number of concurrent reads per subscription. Over HTTP/1.1, each read uses a file descriptor. This limit
@@ -85,7 +85,7 @@ struct BudgetState {
     /// The number of live grants, for both reads and pages.
     grants: usize,
     /// The number of queued or in-flight reads that poll a shard at its tip. Most of these reads return no records.
-    tip_polls: usize,
+    tip_polls: Arc<AtomicUsize>,
     response_sizes: ResponseSizeStats,
     waiting: BTreeMap<AdmissionPosition, QueuedRead>,
     last_position: u64,
@@ -137,7 +137,7 @@ impl ReadBudget {
             ready_pages: 0,
             parked: ParkedPages::default(),
             grants: 0,
-            tip_polls: 0,
+            tip_polls: Arc::default(),
             response_sizes: ResponseSizeStats::new(limit),
             waiting: BTreeMap::new(),
             last_position: 0,
@@ -176,7 +176,7 @@ impl ReadBudget {
         previous_grant: Option<ReadGrant>,
     ) -> ReadGrant {
         let (grant_sender, grant) = oneshot::channel();
-        let poll = matches!(forecast, Forecast::AtTip { .. }).then(|| TipPollGuard::new(self));
+        let poll = matches!(forecast, Forecast::AtTip { .. }).then(|| CountGuard::new(&self.state().tip_polls, 1));
         self.update(|state| {
             state.waiting.insert(position, QueuedRead { forecast, since: Instant::now(), grant_sender })
         });
@@ -296,7 +296,7 @@ impl BudgetState {
     fn page_share(&self) -> usize {
         self.limit.max(MIN_EFFECTIVE_LIMIT)
             / 2
-            / ((self.grants + self.waiting.len()).saturating_sub(self.tip_polls) + 1)
+            / ((self.grants + self.waiting.len()).saturating_sub(self.tip_polls.load(Relaxed)) + 1)
     }
 
     /// Returns whether waiting is likely to free capacity: a page can be delivered, a read is on time, or a parked
@@ -358,23 +358,6 @@ impl BudgetState {
     }
 }
 
-/// Counts a read in `tip_polls` until the read returns a page or ends.
-#[derive(Debug)]
-struct TipPollGuard(ReadBudget);
-
-impl TipPollGuard {
-    fn new(budget: &ReadBudget) -> Self {
-        budget.state().tip_polls += 1;
-        Self(budget.clone())
-    }
-}
-
-impl Drop for TipPollGuard {
-    fn drop(&mut self) {
-        self.0.state().tip_polls -= 1;
-    }
-}
-
 /// Reserves the bytes by which a response exceeds its grant's reservation. Dropping it releases the extra bytes.
 #[derive(Debug)]
 pub(crate) struct ExtraReservation {
@@ -427,7 +410,8 @@ pub(crate) struct ReadGrant {
     /// Whether this grant was admitted without capacity because all reads were late.
     is_excess: bool,
     byte_cap: Option<usize>,
-    tip_poll: Option<TipPollGuard>,
+    /// Counts the read in `tip_polls` until it returns a page or ends.
+    tip_poll: Option<CountGuard>,
 }
 
 impl ReadGrant {
