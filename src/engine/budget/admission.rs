@@ -108,6 +108,7 @@ struct QueuedRead {
 struct AdmittedRead {
     reservation: usize,
     is_capped: bool,
+    /// Whether the read was admitted without capacity because all reads were late.
     is_excess: bool,
 }
 
@@ -226,16 +227,10 @@ impl ReadBudget {
         let admitted = state.admit_waiting();
         // Unlock before sending: waking a task may drop it, and dropping its grants takes the lock.
         drop(state);
-        for (waiter, AdmittedRead { reservation, is_capped, is_excess }) in admitted {
-            let (read, byte_cap) = (GrantState::InFlight { reservation }, is_capped.then_some(reservation));
+        for (waiter, admission) in admitted {
+            let state = GrantState::InFlight { reservation: admission.reservation };
             // If the waiter has been cancelled, the send fails, and dropping the grant releases its reservation.
-            drop(waiter.grant_sender.send(ReadGrant {
-                budget: self.clone(),
-                state: read,
-                is_excess,
-                byte_cap,
-                tip_poll: None,
-            }));
+            drop(waiter.grant_sender.send(ReadGrant { budget: self.clone(), state, admission, tip_poll: None }));
         }
         result
     }
@@ -407,27 +402,22 @@ impl Drop for ExtraReservation {
 pub(crate) struct ReadGrant {
     budget: ReadBudget,
     state: GrantState,
-    /// Whether this grant was admitted without capacity because all reads were late.
-    is_excess: bool,
-    byte_cap: Option<usize>,
+    admission: AdmittedRead,
     /// Counts the read in `tip_polls` until it returns a page or ends.
     tip_poll: Option<CountGuard>,
 }
 
 impl ReadGrant {
-    /// Returns an empty [`ExtraReservation`], through which a response that exceeds this grant's reservation reserves
+    /// Returns an empty [`ExtraReservation`], through which a response that exceeds the admitted reservation reserves
     /// the difference. Keep it until the page is [marked ready](Self::mark_ready).
     pub(crate) fn extra_reservation(&self) -> ExtraReservation {
-        let (GrantState::InFlight { reservation }
-        | GrantState::Late { reservation }
-        | GrantState::Ready { bytes: reservation }
-        | GrantState::Parked { bytes: reservation, .. }) = self.state;
-        ExtraReservation { budget: self.budget.clone(), base_bytes: reservation, extra_bytes: AtomicUsize::new(0) }
+        let base_bytes = self.admission.reservation;
+        ExtraReservation { budget: self.budget.clone(), base_bytes, extra_bytes: AtomicUsize::new(0) }
     }
 
     /// Returns the maximum bytes that the read may request, if the budget capped it below its forecast.
     pub(crate) fn byte_cap(&self) -> Option<usize> {
-        self.byte_cap
+        self.admission.is_capped.then_some(self.admission.reservation)
     }
 
     /// Tries to add `bytes` to the reservation of an in-flight read without waiting, and returns whether that
@@ -495,7 +485,7 @@ impl Drop for ReadGrant {
     fn drop(&mut self) {
         self.budget.update(|state| {
             state.remove_grant(self.state);
-            state.excess_grants -= usize::from(self.is_excess);
+            state.excess_grants -= usize::from(self.admission.is_excess);
         });
     }
 }
