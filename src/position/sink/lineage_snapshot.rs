@@ -8,7 +8,10 @@
 //! **These functions do no I/O.** A function that needs the sink's state for another shard returns [`NeedsSinkRead`].
 //! The caller adds that state to the [`SinkResponses`], and calls the function again.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::LazyLock,
+};
 
 use super::start_point::{InitialKind, ProgressSources, ShardStartContext, StartReason};
 use crate::{
@@ -35,22 +38,7 @@ pub(crate) struct ShardSnapshot {
     pub(crate) marks: Marks,
 }
 
-static UNKNOWN_SHARD: ShardSnapshot = ShardSnapshot {
-    is_listed: false,
-    parents: Vec::new(),
-    checkpoint: None,
-    tentative_checkpoint: None,
-    epoch: 0,
-    marks: Marks {
-        quiet_until: None,
-        stopped_at: None,
-        settled_stamp: None,
-        empty_sink_checkpoint: None,
-        reposition: None,
-        started_at: None,
-        is_tentative: false,
-    },
-};
+static UNKNOWN_SHARD: LazyLock<ShardSnapshot> = LazyLock::new(ShardSnapshot::default);
 
 /// The shards of a stream as seen by one pass over the lease rows, before that pass took any lease.
 #[derive(Debug)]
