@@ -20,7 +20,7 @@ use crate::{
         counter_deltas::{ShardCounterDeltas, is_held},
         metering::{READ_SECONDS, STORE_CALL_SECONDS},
         recorders::{Counter, Gauge, MetricKind as Kind, Series, Unit, describe},
-        stats::{ErrorCounts, LeaseCounts, ShardStats, SubscriptionState, SubscriptionStats},
+        stats::{ShardStats, SubscriptionState, SubscriptionStats},
     },
     types::id::ShardId,
 };
@@ -59,20 +59,20 @@ const TIME_COUNTERS: [MetricGetter<SubscriptionStats, u64>; 2] =
     [(BUSY_SECONDS, |stats| stats.busy_time.as_secs()), (SATURATED_SECONDS, |stats| stats.saturated_time.as_secs())];
 
 const ERRORS: &str = "kinesis_consumer_errors_total";
-const ERROR_CLASSES: [MetricGetter<ErrorCounts, u64>; 5] = [
-    ("transient", |errors| errors.transient),
-    ("loss", |errors| errors.loss),
-    ("lasting", |errors| errors.lasting),
-    ("record", |errors| errors.record),
-    ("fatal", |errors| errors.fatal),
+const ERROR_CLASSES: [MetricGetter<SubscriptionStats, u64>; 5] = [
+    ("transient", |stats| stats.errors.transient),
+    ("loss", |stats| stats.errors.loss),
+    ("lasting", |stats| stats.errors.lasting),
+    ("record", |stats| stats.errors.record),
+    ("fatal", |stats| stats.errors.fatal),
 ];
 
 const LEASE_CHANGES: &str = "kinesis_consumer_lease_changes_total";
-const LEASE_CHANGE_KINDS: [MetricGetter<LeaseCounts, u64>; 4] = [
-    ("taken", |leases| leases.taken),
-    ("handed_over", |leases| leases.handed_over),
-    ("lost", |leases| leases.lost),
-    ("given_up", |leases| leases.given_up),
+const LEASE_CHANGE_KINDS: [MetricGetter<SubscriptionStats, u64>; 4] = [
+    ("taken", |stats| stats.leases.taken),
+    ("handed_over", |stats| stats.leases.handed_over),
+    ("lost", |stats| stats.leases.lost),
+    ("given_up", |stats| stats.leases.given_up),
 ];
 
 /// The gauges of each shard that this instance holds.
@@ -190,21 +190,23 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     });
 }
 
+/// A counter that follows one count of the subscription as a whole.
+struct SubscriptionCounter {
+    counter: Counter,
+    read: fn(&SubscriptionStats) -> u64,
+    exported: u64,
+}
+
 /// Turns snapshots into metrics.
 struct Exporter {
     labels: [(&'static str, Arc<str>); 2],
     totals: [Counter; SHARD_TOTALS.len()],
-    times: [Counter; TIME_COUNTERS.len()],
-    errors: [Counter; 5],
-    lease_changes: [Counter; 4],
+    counters: Vec<SubscriptionCounter>,
     gauges: [Gauge; GAUGES.len()],
     health: [Gauge; HEALTH_LABELS.len()],
     /// The gauges of each shard that this instance holds.
     held_gauges: BTreeMap<ShardId, [Gauge; SHARD_GAUGES.len()]>,
     deltas: ShardCounterDeltas<{ SHARD_TOTALS.len() }>,
-    exported_times: [u64; TIME_COUNTERS.len()],
-    exported_errors: ErrorCounts,
-    exported_leases: LeaseCounts,
 }
 
 impl Exporter {
@@ -213,18 +215,18 @@ impl Exporter {
         describe(METRICS);
         let labels = [("stream", Arc::clone(stream)), ("consumer", Arc::clone(consumer))];
         let with = |name, key, value| Series::new(name, &labels, &[(key, value)]);
+        let counter = |series: Series, read| SubscriptionCounter { counter: series.counter(), read, exported: 0 };
+        let totals = SHARD_TOTALS.map(|(name, _)| Series::new(name, &labels, &[]).counter());
+        let times = TIME_COUNTERS.map(|(name, read)| counter(Series::new(name, &labels, &[]), read));
+        let errors = ERROR_CLASSES.map(|(class, read)| counter(with(ERRORS, "class", class), read));
+        let lease_changes = LEASE_CHANGE_KINDS.map(|(kind, read)| counter(with(LEASE_CHANGES, "change", kind), read));
         Self {
-            totals: SHARD_TOTALS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
-            times: TIME_COUNTERS.map(|(name, _)| Series::new(name, &labels, &[]).counter()),
-            errors: ERROR_CLASSES.map(|(class, _)| with(ERRORS, "class", class).counter()),
-            lease_changes: LEASE_CHANGE_KINDS.map(|(kind, _)| with(LEASE_CHANGES, "change", kind).counter()),
+            totals,
+            counters: times.into_iter().chain(errors).chain(lease_changes).collect(),
             gauges: GAUGES.map(|(name, _)| Series::new(name, &labels, &[]).gauge()),
             health: HEALTH_LABELS.map(|label| with(HEALTH, "health", label).gauge()),
             held_gauges: BTreeMap::new(),
             deltas: ShardCounterDeltas::default(),
-            exported_times: [0; TIME_COUNTERS.len()],
-            exported_errors: ErrorCounts::default(),
-            exported_leases: LeaseCounts::default(),
             labels,
         }
     }
@@ -235,17 +237,10 @@ impl Exporter {
         for (counter, delta) in self.totals.iter().zip(self.deltas.take()) {
             counter.increment(delta);
         }
-        for (((_, read), counter), exported) in TIME_COUNTERS.iter().zip(&self.times).zip(&mut self.exported_times) {
+        for SubscriptionCounter { counter, read, exported } in &mut self.counters {
             counter.increment(read(stats) - *exported);
             *exported = read(stats);
         }
-        for ((_, read), counter) in ERROR_CLASSES.iter().zip(&self.errors) {
-            counter.increment(read(&stats.errors) - read(&self.exported_errors));
-        }
-        for ((_, read), counter) in LEASE_CHANGE_KINDS.iter().zip(&self.lease_changes) {
-            counter.increment(read(&stats.leases) - read(&self.exported_leases));
-        }
-        (self.exported_errors, self.exported_leases) = (stats.errors, stats.leases);
         for ((_, read), gauge) in GAUGES.iter().zip(&self.gauges) {
             gauge.set(read(stats));
         }
