@@ -17,6 +17,7 @@ use crate::{
         stream_shard::StreamShard,
     },
     types::id::ShardId,
+    util::clock::to_millis,
 };
 
 /// A timestamp that is at least this far in the future is rejected. A host's clock is rarely this wrong, because with
@@ -56,7 +57,7 @@ impl ServiceNow {
     }
 
     pub(crate) fn advanced_by(self, elapsed: Duration) -> Self {
-        let millis = i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX);
+        let millis = to_millis(elapsed);
         Self {
             at_least: self.at_least.saturating_add(millis),
             estimate: self.estimate.saturating_add(millis),
@@ -105,10 +106,7 @@ impl ServiceNow {
     pub(crate) fn resolve(self, KinesisPosition(requested): KinesisPosition) -> Position {
         match requested {
             RequestedPosition::Fixed(position) => position,
-            RequestedPosition::Ago(time) => {
-                let millis = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-                Position::Timestamp(self.estimate.saturating_sub(millis).max(0))
-            }
+            RequestedPosition::Ago(time) => Position::Timestamp(self.estimate.saturating_sub(to_millis(time)).max(0)),
         }
     }
 
