@@ -497,6 +497,10 @@ impl Lease {
     pub fn seen(&self) -> Seen {
         Seen { epoch: self.epoch, counter: self.counter }
     }
+
+    fn is_held_by(&self, held: &Held) -> bool {
+        self.owner.as_ref() == Some(&held.owner) && self.epoch == held.epoch
+    }
 }
 
 /// The outcome of a conditional write that reached the store.

@@ -86,7 +86,7 @@ impl MemoryLeaseStore {
         change: impl FnOnce(&mut Lease) + Send + 'a,
     ) -> StoreFuture<'a, Write> {
         self.with_rows(move |rows| match rows.get_mut(&held.key) {
-            Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => {
+            Some(row) if row.is_held_by(held) => {
                 row.counter = next_count_for(&row.key, "counter", row.counter)?;
                 change(row);
                 Ok(Write::Applied(()))

@@ -288,7 +288,7 @@ impl PostgresLeaseStore {
     /// retried with the current counter, for up to [`MAX_WRITE_ATTEMPTS`] attempts in total.
     async fn write_as_holder(&self, held: &Held, change: RowChange<'_>) -> Result<Write, StoreError> {
         let seen_if_held = |row: Option<Lease>| match row {
-            Some(row) if row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch => Ok(row.seen()),
+            Some(row) if row.is_held_by(held) => Ok(row.seen()),
             other => Err(Box::new(other)),
         };
         let written = lock(&self.last_written).remove(&held.key);

@@ -136,7 +136,7 @@ impl DynamoDbLeaseStore {
         let mut counter = match self.counters.get(held) {
             Some(counter) => counter,
             None => match self.get_lease(&held.key).await? {
-                Some(row) if is_held_by(&row, held) => row.counter,
+                Some(row) if row.is_held_by(held) => row.counter,
                 other => return Ok(Write::Refused(other)),
             },
         };
@@ -149,7 +149,7 @@ impl DynamoDbLeaseStore {
                     return Ok(Write::Applied(()));
                 }
                 WriteOutcome::Refused(row) => match self.decode_lease(&held.key, row)? {
-                    Some(row) if is_held_by(&row, held) => counter = row.counter,
+                    Some(row) if row.is_held_by(held) => counter = row.counter,
                     other => {
                         self.counters.remove(held);
                         return Ok(Write::Refused(other));
@@ -271,8 +271,4 @@ impl DynamoDbLeaseStore {
 fn set_weight(write: Expression, weight: Option<u64>, epoch: u64) -> Expression {
     let Some(weight) = weight else { return write };
     write.set(WEIGHT, number(weight.min(MAX_COUNT))).set(WEIGHT_EPOCH, number(epoch))
-}
-
-fn is_held_by(row: &Lease, held: &Held) -> bool {
-    row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch
 }

@@ -116,7 +116,7 @@ impl<'txn> TableTransaction<'txn> {
         need: SyncNeed,
         change: impl FnOnce(&mut Lease),
     ) -> Result<Write, OperationError> {
-        let is_held = |row: &Lease| row.owner.as_ref() == Some(&held.owner) && row.epoch == held.epoch;
+        let is_held = |row: &Lease| row.is_held_by(held);
         self.update_if(&held.key, is_held, need, change)
     }
 
