@@ -354,6 +354,26 @@ impl Take {
     pub fn checkpoint_after(&self, before: Option<Checkpoint>) -> Option<Checkpoint> {
         before.filter(|_| !self.forget_checkpoint).or_else(|| self.since.map(Checkpoint::Since))
     }
+
+    /// Returns the row after this take, given the row `before` it. `increase` gets the name and the value of the epoch
+    /// or the counter, and returns the next value.
+    fn row_after<E>(&self, before: Option<&Lease>, increase: impl Fn(&str, u64) -> Result<u64, E>) -> Result<Lease, E> {
+        Ok(Lease {
+            key: self.key.clone(),
+            owner: Some(Arc::clone(&self.owner)),
+            epoch: increase("epoch", self.epoch_before(before.map_or(0, |row| row.epoch)))?,
+            counter: increase("counter", before.map_or(0, |row| row.counter))?,
+            checkpoint: self.checkpoint_after(before.and_then(|row| row.checkpoint.clone())),
+            parents: self.parents.clone(),
+            stream_created: self.stream_created,
+            wanted_by: None,
+            is_foreign: false,
+            ttl: self.ttl,
+            quiet: before.and_then(|row| row.quiet.clone()).filter(|_| !self.forget_checkpoint),
+            weight: self.weight,
+            in_memory: InMemory(false),
+        })
+    }
 }
 
 impl Seen {

@@ -110,21 +110,8 @@ impl LeaseStore for MemoryLeaseStore {
             if row.map(Lease::seen) != take.seen {
                 return Ok(Write::Refused(row.cloned()));
             }
-            let taken = Lease {
-                key: take.key.clone(),
-                owner: Some(Arc::clone(&take.owner)),
-                epoch: next_count_for(&take.key, "epoch", take.epoch_before(row.map_or(0, |row| row.epoch)))?,
-                counter: next_count_for(&take.key, "counter", row.map_or(0, |row| row.counter))?,
-                checkpoint: take.checkpoint_after(row.and_then(|row| row.checkpoint.clone())),
-                parents: take.parents.clone(),
-                stream_created: take.stream_created,
-                wanted_by: None,
-                is_foreign: false,
-                ttl: take.ttl,
-                quiet: row.and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint),
-                weight: take.weight,
-                in_memory: InMemory(true),
-            };
+            let mut taken = take.row_after(row, |column, number| next_count_for(&take.key, column, number))?;
+            taken.in_memory = InMemory(true);
             rows.insert(take.key.clone(), taken.clone());
             Ok(Write::Applied(taken))
         })

@@ -8,7 +8,7 @@ use super::{failure, row};
 use crate::{
     error::service::StoreError,
     lease::{
-        Held, InMemory, Lease, LeaseKey, Leases, Seen, Take, Write,
+        Held, Lease, LeaseKey, Leases, Seen, Take, Write,
         next_count::{next_count, overflow_error},
     },
 };
@@ -86,25 +86,10 @@ impl<'txn> TableTransaction<'txn> {
         if row.as_ref().map(Lease::seen) != take.seen {
             return Ok(Write::Refused(row));
         }
-        let (epoch, counter) = row.as_ref().map_or((0, 0), |row| (row.epoch, row.counter));
-        let epoch = self.next_count_for(&take.key, "epoch", take.epoch_before(epoch))?;
-        let counter = self.next_count_for(&take.key, "counter", counter)?;
-        let quiet = row.as_ref().and_then(|row| row.quiet.clone()).filter(|_| !take.forget_checkpoint);
-        let taken = Lease {
-            key: take.key.clone(),
-            owner: Some(Arc::clone(&take.owner)),
-            epoch,
-            counter,
-            checkpoint: take.checkpoint_after(row.and_then(|row| row.checkpoint)),
-            parents: take.parents.clone(),
-            stream_created: take.stream_created,
-            wanted_by: None,
-            is_foreign: false,
-            ttl: take.ttl,
-            quiet,
-            weight: None,
-            in_memory: InMemory(false),
-        };
+        let mut taken =
+            take.row_after(row.as_ref(), |column, number| self.next_count_for(&take.key, column, number))?;
+        // The file stores no weights.
+        taken.weight = None;
         self.put(&taken, SyncNeed::Now)?;
         Ok(Write::Applied(taken))
     }
