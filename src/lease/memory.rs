@@ -64,30 +64,16 @@ impl MemoryLeaseStore {
         Box::pin(async move { operation(&mut lock(&self.rows)) })
     }
 
-    fn set_wanted_by<'a>(
+    /// Applies `change` to the row and increases its counter, if the row exists and satisfies `condition`.
+    fn update_if<'a>(
         &'a self,
         key: &'a LeaseKey,
-        seen: Seen,
-        wanted_by: Option<&'a str>,
-    ) -> StoreFuture<'a, Write> {
-        self.with_rows(move |rows| match rows.get_mut(key) {
-            Some(row) if row.seen() == seen => {
-                row.counter = next_count_for(key, "counter", row.counter)?;
-                row.wanted_by = wanted_by.map(Into::into);
-                Ok(Write::Applied(()))
-            }
-            row => Ok(Write::Refused(row.cloned())),
-        })
-    }
-
-    fn write_as_holder<'a>(
-        &'a self,
-        held: &'a Held,
+        condition: impl FnOnce(&Lease) -> bool + Send + 'a,
         change: impl FnOnce(&mut Lease) + Send + 'a,
     ) -> StoreFuture<'a, Write> {
-        self.with_rows(move |rows| match rows.get_mut(&held.key) {
-            Some(row) if row.is_held_by(held) => {
-                row.counter = next_count_for(&row.key, "counter", row.counter)?;
+        self.with_rows(move |rows| match rows.get_mut(key) {
+            Some(row) if condition(row) => {
+                row.counter = next_count_for(key, "counter", row.counter)?;
                 change(row);
                 Ok(Write::Applied(()))
             }
@@ -118,7 +104,7 @@ impl LeaseStore for MemoryLeaseStore {
     }
 
     fn renew_with<'a>(&'a self, held: &'a Held, renewal: &'a Renewal) -> StoreFuture<'a, Write> {
-        self.write_as_holder(held, |row| renewal.clone().apply_to(row))
+        self.update_if(&held.key, |row| row.is_held_by(held), |row| renewal.clone().apply_to(row))
     }
 
     fn keeps_weights(&self) -> bool {
@@ -126,15 +112,15 @@ impl LeaseStore for MemoryLeaseStore {
     }
 
     fn release<'a>(&'a self, held: &'a Held) -> StoreFuture<'a, Write> {
-        self.write_as_holder(held, |row| row.owner = None)
+        self.update_if(&held.key, |row| row.is_held_by(held), |row| row.owner = None)
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        self.set_wanted_by(key, seen, Some(by))
+        self.update_if(key, move |row| row.seen() == seen, move |row| row.wanted_by = Some(by.into()))
     }
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        self.set_wanted_by(key, seen, None)
+        self.update_if(key, move |row| row.seen() == seen, |row| row.wanted_by = None)
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
