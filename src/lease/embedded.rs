@@ -126,7 +126,12 @@ impl EmbeddedLeaseStore {
         change: impl FnOnce(&mut Lease) + Send + 'static,
     ) -> StoreFuture<'_, Write> {
         let held = held.clone();
-        Box::pin(self.worker.run(move |rows| rows.write_as_holder(&held, sync_need, change)))
+        Box::pin(self.worker.run(move |rows| rows.update_if(&held.key, |row| row.is_held_by(&held), sync_need, change)))
+    }
+
+    fn set_wanted_by(&self, key: &LeaseKey, seen: Seen, by: Option<Arc<str>>) -> StoreFuture<'_, Write> {
+        let (key, is_as_seen) = (key.clone(), move |row: &Lease| row.seen() == seen);
+        Box::pin(self.worker.run(move |rows| rows.update_if(&key, is_as_seen, SyncNeed::Now, |row| row.wanted_by = by)))
     }
 }
 
@@ -159,13 +164,11 @@ impl LeaseStore for EmbeddedLeaseStore {
     }
 
     fn ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen, by: &'a str) -> StoreFuture<'a, Write> {
-        let (key, by) = (key.clone(), by.into());
-        Box::pin(self.worker.run(move |rows| rows.ask(&key, seen, by)))
+        self.set_wanted_by(key, seen, Some(by.into()))
     }
 
     fn withdraw_ask<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {
-        let key = key.clone();
-        Box::pin(self.worker.run(move |rows| rows.withdraw_ask(&key, seen)))
+        self.set_wanted_by(key, seen, None)
     }
 
     fn delete<'a>(&'a self, key: &'a LeaseKey, seen: Seen) -> StoreFuture<'a, Write> {

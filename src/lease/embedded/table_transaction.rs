@@ -1,6 +1,6 @@
 //! Implements the operations of [`LeaseStore`](crate::LeaseStore) on the lease table, within one write transaction.
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
 use redb::{ReadableTable, StorageError, Table, TableDefinition};
 
@@ -8,7 +8,7 @@ use super::{failure, row};
 use crate::{
     error::service::StoreError,
     lease::{
-        Held, Lease, LeaseKey, Leases, Seen, Take, Write,
+        Lease, LeaseKey, Leases, Seen, Take, Write,
         next_count::{next_count, overflow_error},
     },
 };
@@ -94,27 +94,6 @@ impl<'txn> TableTransaction<'txn> {
         Ok(Write::Applied(taken))
     }
 
-    /// Applies `change` to the row and increases its counter, if the row still has the owner and epoch of `held`.
-    pub(super) fn write_as_holder(
-        &mut self,
-        held: &Held,
-        need: SyncNeed,
-        change: impl FnOnce(&mut Lease),
-    ) -> Result<Write, OperationError> {
-        let is_held = |row: &Lease| row.is_held_by(held);
-        self.update_if(&held.key, is_held, need, change)
-    }
-
-    /// Implements [`LeaseStore::ask`](crate::LeaseStore::ask).
-    pub(super) fn ask(&mut self, key: &LeaseKey, seen: Seen, by: Arc<str>) -> Result<Write, OperationError> {
-        self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = Some(by))
-    }
-
-    /// Implements [`LeaseStore::withdraw_ask`](crate::LeaseStore::withdraw_ask).
-    pub(super) fn withdraw_ask(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
-        self.update_if(key, |row| row.seen() == seen, SyncNeed::Now, |row| row.wanted_by = None)
-    }
-
     /// Implements [`LeaseStore::delete`](crate::LeaseStore::delete): removes the lease row if it still has the epoch
     /// and counter in `seen`. Otherwise returns a refusal with the current row.
     pub(super) fn delete(&mut self, key: &LeaseKey, seen: Seen) -> Result<Write, OperationError> {
@@ -130,7 +109,7 @@ impl<'txn> TableTransaction<'txn> {
 
     /// Applies `change` to the row and increases its counter, if the row exists and satisfies `condition`. Otherwise
     /// returns a refusal with the current row. `need` determines when the change must be on disk.
-    fn update_if(
+    pub(super) fn update_if(
         &mut self,
         key: &LeaseKey,
         condition: impl FnOnce(&Lease) -> bool,
