@@ -10,6 +10,10 @@ use crate::{
     lease::LeaseKey,
 };
 
+fn file_error(path: &Path, problem: &str) -> StoreError {
+    StoreError::new(format!("the lease file {}: {problem}", path.display()))
+}
+
 pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
     let message = match &error {
         Error::DatabaseAlreadyOpen | Error::LockProtocolMismatch => {
@@ -37,29 +41,20 @@ pub(super) fn database_error(path: &Path, error: Error) -> StoreError {
         Error::UpgradeRequired(_) => "a version of the database that is too old wrote it",
         _ => "the database failed",
     };
-    StoreError::new(format!("the lease file {}: {message}", path.display())).caused_by(error)
+    file_error(path, message).caused_by(error)
 }
 
 pub(super) fn panic_error(path: &Path, panic_message: &str) -> StoreError {
-    StoreError::new(format!(
-        "the lease file {}: the database panicked, so it may be damaged ({panic_message})",
-        path.display()
-    ))
+    file_error(path, &format!("the database panicked, so it may be damaged ({panic_message})"))
 }
 
 pub(super) fn newer_format_error(path: &Path, version: u64, supported: u64) -> StoreError {
-    StoreError::new(format!(
-        "the lease file {}: its format is {version}, and this program knows {supported}: use the newer version of \
-         kinesis-stream that wrote it",
-        path.display()
-    ))
+    let remedy = "use the newer version of kinesis-stream that wrote it";
+    file_error(path, &format!("its format is {version}, and this program knows {supported}: {remedy}"))
 }
 
 pub(super) fn foreign_database_error(path: &Path) -> StoreError {
-    StoreError::new(format!(
-        "the lease file {}: that is the database of another program: name another file",
-        path.display()
-    ))
+    file_error(path, "that is the database of another program: name another file")
 }
 
 pub(super) fn row_label(path: &Path, key: &LeaseKey) -> String {
@@ -72,13 +67,9 @@ pub(super) fn unreadable_row_error(path: &Path, key: &LeaseKey, reason: RowDecod
 }
 
 pub(super) fn worker_ended_error(path: &Path) -> StoreError {
-    StoreError::new(format!(
-        "the lease file {}: the thread that writes it ended, which is a bug in this library: open the file again",
-        path.display()
-    ))
+    file_error(path, "the thread that writes it ended, which is a bug in this library: open the file again")
 }
 
 pub(super) fn spawn_error(path: &Path, error: std::io::Error) -> StoreError {
-    StoreError::new(format!("the lease file {}: the writer thread could not be started", path.display()))
-        .caused_by(error)
+    file_error(path, "the writer thread could not be started").caused_by(error)
 }
