@@ -2,10 +2,7 @@
 //!
 //! Each write by a holder is conditional on the cached counter, so an abandoned write that arrives late is refused.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex},
-};
+use std::{collections::HashMap, sync::Mutex};
 
 use crate::{
     lease::{Held, LeaseKey},
@@ -14,38 +11,24 @@ use crate::{
 
 /// The cached lease counters, at most one per row.
 #[derive(Debug, Default)]
-pub(super) struct CounterCache(Mutex<HashMap<LeaseKey, CachedCounter>>);
-
-#[derive(Debug)]
-struct CachedCounter {
-    owner: Arc<str>,
-    epoch: u64,
-    counter: u64,
-}
-
-impl CachedCounter {
-    fn belongs_to(&self, held: &Held) -> bool {
-        self.owner == held.owner && self.epoch == held.epoch
-    }
-}
+pub(super) struct CounterCache(Mutex<HashMap<LeaseKey, (Held, u64)>>);
 
 impl CounterCache {
     /// Returns the cached counter, if the entry has the owner and epoch of `held`.
     pub(super) fn get(&self, held: &Held) -> Option<u64> {
-        lock(&self.0).get(&held.key).filter(|cached| cached.belongs_to(held)).map(|cached| cached.counter)
+        lock(&self.0).get(&held.key).filter(|(holder, _)| holder == held).map(|(_, counter)| *counter)
     }
 
     /// Caches the counter of a newly taken lease, replacing any previous entry for the row.
     pub(super) fn insert(&self, held: &Held, counter: u64) {
-        let cached = CachedCounter { owner: Arc::clone(&held.owner), epoch: held.epoch, counter };
-        lock(&self.0).insert(held.key.clone(), cached);
+        lock(&self.0).insert(held.key.clone(), (held.clone(), counter));
     }
 
     /// Caches the counter from a response, unless the row's entry has a later epoch than `held`, or the same epoch and
     /// another owner. The holder's next write is conditional on this counter, so a late response for an earlier lease
     /// must not replace it.
     pub(super) fn update(&self, held: &Held, counter: u64) {
-        if lock(&self.0).get(&held.key).is_none_or(|cached| cached.belongs_to(held) || cached.epoch < held.epoch) {
+        if lock(&self.0).get(&held.key).is_none_or(|(holder, _)| holder == held || holder.epoch < held.epoch) {
             self.insert(held, counter);
         }
     }
@@ -53,7 +36,7 @@ impl CounterCache {
     /// Removes the entry of a lease that was released or lost, if the entry has the owner and epoch of `held`.
     pub(super) fn remove(&self, held: &Held) {
         let mut entries = lock(&self.0);
-        if entries.get(&held.key).is_some_and(|cached| cached.belongs_to(held)) {
+        if entries.get(&held.key).is_some_and(|(holder, _)| holder == held) {
             entries.remove(&held.key);
         }
     }
