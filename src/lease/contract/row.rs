@@ -1,9 +1,9 @@
 //! The row under test, and the fixtures that the contract tests share.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use crate::{
-    lease::{Held, InMemory, Lease, LeaseKey, LeaseStore, Seen, Take, Write},
+    lease::{Held, Lease, LeaseKey, LeaseStore, Seen, Take, Write},
     position::Checkpoint,
     types::{extended_sequence_number::ExtendedSequenceNumber, id::ShardId},
 };
@@ -103,36 +103,17 @@ impl<'a> TestRow<'a> {
 
 /// Builds a take with the suite's fixed time to live, parents and stream creation time.
 pub(super) fn take(key: &LeaseKey, owner: &str, seen: Option<Seen>) -> Take {
-    Take {
-        key: key.clone(),
-        owner: owner.into(),
-        ttl: Some(TTL),
-        seen,
-        parents: parents(),
-        stream_created: Some(CREATED),
-        forget_checkpoint: false,
-        since: None,
-        epoch_above: 0,
-        weight: None,
-    }
+    Take { ttl: Some(TTL), seen, parents: parents(), stream_created: Some(CREATED), ..Take::new(key.clone(), owner) }
 }
 
 /// Returns the row that is expected after the first take by `owner`.
 pub(super) fn first_lease(key: &LeaseKey, owner: &str) -> Lease {
     Lease {
-        key: key.clone(),
-        owner: Some(Arc::from(owner)),
-        epoch: 1,
-        counter: 1,
-        checkpoint: None,
+        owner: Some(owner.into()),
         parents: parents(),
         stream_created: Some(CREATED),
-        wanted_by: None,
-        is_foreign: false,
-        quiet: None,
-        in_memory: InMemory(false),
-        weight: None,
         ttl: Some(TTL),
+        ..Lease::new(key.clone(), Seen { epoch: 1, counter: 1 })
     }
 }
 

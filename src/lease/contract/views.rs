@@ -28,12 +28,12 @@ pub(super) async fn leases_are_the_rows_of_one_consumer_and_stream(store: &dyn L
     let shards: Vec<ShardId> = vec!["shardId-000000000000".into(), "shardId-000000000001".into()];
     for (consumer, stream) in CONFUSABLE_NAMES {
         for shard in &shards {
-            let take = take(&key(consumer, stream, shard.clone()), OWNER_ONE, None);
+            let take = take(&LeaseKey::new(consumer, stream, shard.clone()), OWNER_ONE, None);
             store.take(&take).await.expect("the take returns no error");
         }
     }
     for (consumer, stream) in CONFUSABLE_NAMES {
-        let expected: Vec<_> = shards.iter().map(|shard| key(consumer, stream, shard.clone())).collect();
+        let expected: Vec<_> = shards.iter().map(|shard| LeaseKey::new(consumer, stream, shard.clone())).collect();
         assert_eq!(sorted_keys(store, consumer, stream).await, expected, "consumer {consumer}, stream {stream}");
     }
     for (consumer, stream) in [("contract", "b"), ("contract-a", "c"), ("contract-", "a"), ("contract-a-b", "b")] {
@@ -49,7 +49,7 @@ pub(super) async fn leases_are_the_rows_of_one_consumer_and_stream(store: &dyn L
 pub(super) async fn leases_are_all_rows_however_many(store: &dyn LeaseStore) {
     let consumer = "contract-of-many";
     let parents: Vec<ShardId> = (0..10).map(|parent| format!("{parent:0128}").into()).collect();
-    let expected: Vec<_> = (0..1_000).map(|shard| key(consumer, "orders", format!("{shard:0128}").into())).collect();
+    let expected: Vec<_> = (0..1_000).map(|shard| LeaseKey::new(consumer, "orders", format!("{shard:0128}"))).collect();
     for key in &expected {
         let take = Take { parents: parents.clone(), ..take(key, OWNER_ONE, None) };
         store.take(&take).await.expect("the take returns no error");
@@ -63,8 +63,4 @@ async fn sorted_keys(store: &dyn LeaseStore, consumer: &str, stream: &str) -> Ve
     let mut keys: Vec<_> = rows.into_iter().map(|row| row.key).collect();
     keys.sort();
     keys
-}
-
-fn key(consumer: &str, stream: &str, shard: ShardId) -> LeaseKey {
-    LeaseKey { consumer: consumer.into(), stream: stream.into(), shard }
 }
