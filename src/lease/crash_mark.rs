@@ -4,7 +4,7 @@
 use crate::{
     lease::{
         Lease, QuietMark,
-        quiet_mark::{NO_MARKS, SEPARATOR, TEXT_BYTES_LIMIT},
+        quiet_mark::{SEPARATOR, TEXT_BYTES_LIMIT},
     },
     position::Checkpoint,
     types::{crash_loop::CrashLoop, extended_sequence_number::ExtendedSequenceNumber},
@@ -72,11 +72,7 @@ impl CrashMark {
         let first = self.first.map_or_else(|| "-".to_owned(), |RecordDigest(digest)| format!("{digest:012x}"));
         let order = if self.goes_first { "first" } else { "-" };
         let probe = probe.map_or_else(|| "-".to_owned(), ToString::to_string);
-        let own = format!("{PREFIX}{leases} {suspects} {attempts} {first} {order} {probe}");
-        match other.as_str() {
-            NO_MARKS => own.as_str().into(),
-            other => format!("{own}{SEPARATOR}{other}").as_str().into(),
-        }
+        other.with_first(&format!("{PREFIX}{leases} {suspects} {attempts} {first} {order} {probe}"))
     }
 
     /// Returns the `text` of a row's marks without a `crash/1` at its start.
@@ -89,7 +85,7 @@ impl CrashMark {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lease::{LeaseKey, Seen, marks, newest_ack};
+    use crate::lease::{LeaseKey, Seen, marks, newest_ack, quiet_mark::NO_MARKS};
 
     fn row(text: QuietMark) -> Lease {
         let checkpoint = Checkpoint::After(ExtendedSequenceNumber::new("49", 0));

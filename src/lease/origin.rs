@@ -9,7 +9,7 @@ use crate::{
     config::stream_arn::StreamArn,
     lease::{
         Lease, QuietMark,
-        quiet_mark::{NO_MARKS, SEPARATOR, TEXT_BYTES_LIMIT},
+        quiet_mark::{SEPARATOR, TEXT_BYTES_LIMIT},
     },
 };
 
@@ -39,12 +39,8 @@ impl StreamOrigin {
 
     /// Puts the origin before the `other` marks, unless the text would become too long.
     pub(crate) fn add_to(&self, other: QuietMark) -> QuietMark {
-        let Self { account, region } = self;
-        let text = match other.as_str() {
-            NO_MARKS => format!("{PREFIX}{account} {region}"),
-            other => format!("{PREFIX}{account} {region}{SEPARATOR}{other}"),
-        };
-        if text.len() < TEXT_BYTES_LIMIT { text.as_str().into() } else { other }
+        let marked = other.with_first(&format!("{PREFIX}{} {}", self.account, self.region));
+        if marked.as_str().len() < TEXT_BYTES_LIMIT { marked } else { other }
     }
 }
 
@@ -58,7 +54,7 @@ impl fmt::Display for StreamOrigin {
 mod tests {
     use super::*;
     use crate::{
-        lease::{LeaseKey, Seen, marks, newest_ack},
+        lease::{LeaseKey, Seen, marks, newest_ack, quiet_mark::NO_MARKS},
         position::Checkpoint,
     };
 

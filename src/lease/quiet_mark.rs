@@ -124,6 +124,14 @@ impl QuietMark {
         (text.len() < TEXT_BYTES_LIMIT).then(|| Self(text.into()))
     }
 
+    /// Returns a mark with `part` before the parts of this one, however long the text becomes.
+    pub(super) fn with_first(&self, part: &str) -> Self {
+        match self.as_str() {
+            NO_MARKS => part.into(),
+            other => Self(format!("{part}{SEPARATOR}{other}").into()),
+        }
+    }
+
     /// Returns the text to store, which is a single line of less than 256 bytes for Kinesis sequence numbers.
     ///
     /// With [`remember_acks`](crate::KinesisStream::remember_acks), the text has up to 400 bytes, and up to 3,400 bytes
