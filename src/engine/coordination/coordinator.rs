@@ -38,7 +38,7 @@ use crate::{
         },
         reading::read_ahead::PageStream,
         state::{
-            context::{FailSubscriptionOnDrop, SubscriptionContext, SubscriptionIdentity},
+            context::{SubscriptionContext, SubscriptionIdentity},
             service::siblings::LeaseShares,
             shard::{LeaveReason, Shards},
         },
@@ -46,7 +46,7 @@ use crate::{
     error::{KinesisError, service::StoreError, work::SubscriptionWork},
     lease::{Consistency, Lease, Leases},
     position::StartSettings,
-    util::{mutex::lock, timer::sleep_until_some, truncate::truncate},
+    util::{mutex::lock, on_drop::OnDrop, timer::sleep_until_some, truncate::truncate},
 };
 
 mod listing;
@@ -124,7 +124,8 @@ pub(crate) fn start(
 
 impl Coordinator {
     async fn run(mut self) {
-        let _end_guard = FailSubscriptionOnDrop(Arc::clone(&self.context));
+        let context = Arc::clone(&self.context);
+        let _end_guard = OnDrop(|| context.fail_if_running());
         loop {
             while let Some(action) = self.planner.poll_action() {
                 self.perform(action).await;

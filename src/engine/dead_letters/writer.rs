@@ -18,7 +18,7 @@ use crate::{
             destination::{DeadLetterDestination, WriteFailure},
         },
         state::{
-            context::{FailSubscriptionOnDrop, SubscriptionContext},
+            context::SubscriptionContext,
             failures::{
                 nack::{Disposition, Nack},
                 panics::{PanicPayload, PanickedCall, handle_panic},
@@ -34,7 +34,7 @@ use crate::{
         service::{FailureKind, ServiceFailure},
         work::SubscriptionWork,
     },
-    util::{escape::escape, timer::sleep_until_some},
+    util::{escape::escape, on_drop::OnDrop, timer::sleep_until_some},
 };
 
 /// How long to wait before checking again whether the lease for a queued record's shard is valid.
@@ -79,7 +79,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>, en
 impl DeadLetterWriter {
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
-        let _end_guard = FailSubscriptionOnDrop(Arc::clone(&context));
+        let _end_guard = OnDrop(|| context.fail_if_running());
         loop {
             let retry_at = self.start_writes();
             select! {

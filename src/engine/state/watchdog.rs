@@ -31,12 +31,12 @@ use crate::{
         timing::{SILENCE_LIMIT, WATCHDOG_INTERVAL},
     },
     engine::state::{
-        context::{FailSubscriptionOnDrop, SubscriptionContext},
+        context::SubscriptionContext,
         lifecycle::CloseCause,
         shard::{Shard, Shards},
     },
     error::KinesisError,
-    util::mutex::lock,
+    util::{mutex::lock, on_drop::OnDrop},
 };
 
 pub(crate) mod calls;
@@ -55,7 +55,7 @@ pub(crate) fn start(context: &Arc<SubscriptionContext>, shards: &Arc<Shards>) {
     let (context, shards) = (Arc::clone(context), Arc::clone(shards));
     let watch = async move {
         // If this task panics, as on a failed assertion, fail the subscription instead of leaving it unwatched.
-        let _guard = FailSubscriptionOnDrop(Arc::clone(&context));
+        let _guard = OnDrop(|| context.fail_if_running());
         let (mut chunk_calls, mut lag_trend) = (CallHangDetector::default(), LagTrend::default());
         while timeout(WATCHDOG_INTERVAL, context.lifecycle.wait_closing()).await.is_err() {
             check_shards(&context, &shards, &mut chunk_calls, &mut lag_trend);
