@@ -105,7 +105,7 @@ pub(crate) async fn start_with(
     };
     let (ready, first_pass) = oneshot::channel();
     let coordinator = coordinator::start(Arc::clone(&context), Arc::clone(&shards), planned, (opened, seeks), ready);
-    renewer::start(Arc::clone(&context), Arc::clone(&shards), coordinator);
+    tokio::spawn(renewer::run(Arc::clone(&context), Arc::clone(&shards), coordinator));
     dead_letters::start(&context, &shards, encrypted_from);
     sink_check::start(&context);
     watchdog::start(&context, &shards);
