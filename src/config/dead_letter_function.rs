@@ -1,13 +1,12 @@
 //! A user-provided function that stores dead letters (A7).
 
-use std::{error::Error, fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{fmt, panic::AssertUnwindSafe, sync::Arc};
 
 use futures::{FutureExt, TryFutureExt, future::BoxFuture};
 
-use crate::types::dead_letter::DeadLetter;
+use crate::{error::function::BoxedCause, types::dead_letter::DeadLetter};
 
-type DeadLetterWriteError = Box<dyn Error + Send + Sync>;
-type DeadLetterFuture = BoxFuture<'static, Result<(), DeadLetterWriteError>>;
+type DeadLetterFuture = BoxFuture<'static, Result<(), BoxedCause>>;
 type WriteFn = dyn Fn(DeadLetter) -> DeadLetterFuture + Send + Sync;
 
 /// The type-erased function that was passed to `dead_letter_with`. Two values are equal if they share the same
@@ -20,7 +19,7 @@ impl DeadLetterFunction {
     pub(crate) fn new<Fut, E>(write: impl Fn(DeadLetter) -> Fut + Send + Sync + 'static) -> Self
     where
         Fut: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<DeadLetterWriteError> + 'static,
+        E: Into<BoxedCause> + 'static,
     {
         Self(Arc::new(AssertUnwindSafe(Box::new(move |letter| write(letter).map_err(Into::into).boxed()))))
     }
