@@ -143,7 +143,7 @@ impl ServiceFailure {
     }
 
     pub(crate) fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
-        self.source = Some(into_source(source));
+        self.source = Some(printable_source(Arc::new(source)));
         self
     }
 
@@ -279,10 +279,6 @@ fn causes(error: &(dyn Error + 'static)) -> impl Iterator<Item = String> {
     iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string)
 }
 
-fn into_source(source: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
-    printable_source(Arc::new(source))
-}
-
 /// Returns `source` unchanged, unless its message or the message of a cause exceeds `MAX_MESSAGE_BYTES` or could
 /// control a terminal. In that case, returns a [`PrintableError`] with the start of the first such message.
 pub(crate) fn printable_source(source: Arc<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
@@ -370,7 +366,7 @@ impl StoreError {
     /// Sets the database's error as the [`source`](Error::source).
     #[must_use]
     pub fn caused_by(mut self, source: impl Error + Send + Sync + 'static) -> Self {
-        self.source = Some(into_source(source));
+        self.source = Some(printable_source(Arc::new(source)));
         self
     }
 
