@@ -153,7 +153,13 @@ impl TableChange<Item> {
     /// Returns [`PayloadError::Malformed`] if an attribute cannot be converted. The error names the attribute, unless
     /// serde has buffered it.
     pub fn typed<T: DeserializeOwned>(self) -> Result<TableChange<T>, PayloadError> {
-        self.convert(|item| typed::from_item(&item))
+        let Self { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = self;
+        let image = |name: &str, item: Option<Item>| {
+            let converted = item.map(|item| typed::from_item::<T>(&item));
+            converted.transpose().map_err(|cause| malformed(format_args!("{name}: {cause}")))
+        };
+        let (old_image, new_image) = (image("OldImage", old_image)?, image("NewImage", new_image)?);
+        Ok(TableChange { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image })
     }
 
     /// Converts the change into a form that serializes as plain JSON, with exact numbers.
@@ -168,15 +174,6 @@ impl TableChange<Item> {
     #[must_use]
     pub fn plain(self) -> PlainChange {
         PlainChange(self)
-    }
-
-    fn convert<T, E: fmt::Display>(self, image: impl Fn(Item) -> Result<T, E>) -> Result<TableChange<T>, PayloadError> {
-        let Self { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image } = self;
-        let image = |name: &str, item: Option<Item>| {
-            item.map(&image).transpose().map_err(|cause| malformed(format_args!("{name}: {cause}")))
-        };
-        let (old_image, new_image) = (image("OldImage", old_image)?, image("NewImage", new_image)?);
-        Ok(TableChange { id, region, table, kind, is_expiry, changed_at, keys, old_image, new_image })
     }
 }
 
