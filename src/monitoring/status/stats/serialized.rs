@@ -45,9 +45,7 @@ pub(super) fn aged_error<S: Serializer>(
     error: &Option<(KinesisError, Duration)>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let aged =
-        |(error, age): &(KinesisError, Duration)| Aged { value: ErrorChain(error).to_string(), age: age.as_secs_f64() };
-    error.as_ref().map(aged).serialize(serializer)
+    aged(&error.as_ref().map(|(error, age)| (ErrorChain(error), *age)), serializer)
 }
 
 #[derive(Serialize)]
