@@ -30,7 +30,7 @@ struct WatchedSubscription {
 /// Takes snapshots of subscriptions and senders, and sends their metric lines to the output.
 pub(super) struct Collector {
     namespace: Arc<str>,
-    output: Arc<Output>,
+    pub(super) output: Arc<Output>,
     subscriptions: Mutex<Vec<WatchedSubscription>>,
     publishing: Mutex<PublishTally>,
     /// Lock this last, if `publishing` is locked too.
@@ -126,11 +126,6 @@ impl Collector {
     /// Encodes `line` with the namespace and the current wall-clock time.
     fn encode(&self, line: MetricLine) -> String {
         line.encode(&self.namespace, wall_millis(Instant::now()))
-    }
-
-    /// Queues a retry of the lines whose writes have failed.
-    pub(super) fn retry_failed_lines(&self) {
-        self.output.retry_failed_lines();
     }
 }
 

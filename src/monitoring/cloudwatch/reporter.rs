@@ -81,8 +81,9 @@ impl Reporter {
     /// Queues the CloudWatch lines for publishing and the last lines of ended subscriptions, and waits a limited time
     /// for them to be written. A broker calls this when it shuts down. The collector keeps running for its clones.
     pub(crate) async fn shutdown(self: Arc<Self>) {
-        if let (Some(collector), Ok(output)) = (&self.collector, self.metrics.output.clone()) {
+        if let Some(collector) = &self.collector {
             collector.report(ReportTrigger::Shutdown);
+            let output = Arc::clone(&collector.output);
             // `flush` has its own timeout, but it may not start in time if the blocking pool is full.
             _ = timeout(MAX_FLUSH_TIME, spawn_blocking(move || output.flush())).await;
         }
@@ -131,7 +132,7 @@ impl CollectorTask {
                 continue;
             }
             if retries.tick() {
-                self.collector.retry_failed_lines();
+                self.collector.output.retry_failed_lines();
             }
             self.collector.report(ReportTrigger::Tick);
         }
