@@ -6,10 +6,7 @@ use std::{
 };
 
 use crate::{
-    engine::state::{
-        context::{SubscriptionContext, pipeline_state::HeldDeliveries},
-        shard::inner::Shard,
-    },
+    engine::state::{context::SubscriptionContext, shard::inner::Shard},
     types::id::ShardId,
     util::mutex::lock,
 };
@@ -41,12 +38,6 @@ impl RecordTotals {
     }
 }
 
-impl HeldDeliveries for Shards {
-    fn held_count(&self) -> usize {
-        self.all().iter().map(|shard| shard.with_lock(|inner| inner.tracker.held_count())).sum()
-    }
-}
-
 impl Shards {
     pub(crate) fn get(&self, shard: &ShardId) -> Option<Arc<Shard>> {
         lock(&self.known).get(shard).map(Arc::clone)
@@ -68,6 +59,11 @@ impl Shards {
         let mut totals = *lock(&self.removed);
         self.all().iter().for_each(|shard| totals.add(shard));
         totals
+    }
+
+    /// Returns the number of deliveries without an outcome, including those that wait for the sink's check.
+    pub(crate) fn held_count(&self) -> usize {
+        self.all().iter().map(|shard| shard.with_lock(|inner| inner.tracker.held_count())).sum()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Shard>> {
