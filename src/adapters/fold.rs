@@ -31,7 +31,7 @@ use crate::{
     delivery::{
         Delivery,
         step::{
-            Assignment, FlushRequests, ResequenceStage, ShieldEnd, ShieldStart, SinkId, StepEvent, StepId,
+            Assignment, FlushRequests, Generation, ResequenceStage, ShieldEnd, ShieldStart, SinkId, StepEvent, StepId,
             call_guarded, nack_before_sink, poll_scope,
         },
     },
@@ -54,9 +54,6 @@ pub struct FoldByShard<S, A, I, F> {
     _shield_end: ShieldEnd,
 }
 
-/// The serial number and the generation of a shard.
-type FoldKey = (usize, u64);
-
 /// The folds of all shards, and the state that decides when they are yielded.
 struct FoldState<A> {
     limits: FoldLimits,
@@ -65,7 +62,7 @@ struct FoldState<A> {
     sink: SinkId,
     /// Whether the folds feed a built-in sink, which stores their positions.
     is_builtin_sink: bool,
-    shards: BTreeMap<FoldKey, ShardFolds<A>>,
+    shards: BTreeMap<Generation, ShardFolds<A>>,
     /// For each shard, by serial number: when a record that had already been folded was last redelivered, and whether
     /// that had also happened within `FOLD_REPEAT_WINDOW` before.
     recent_repeats: BTreeMap<usize, (Instant, bool)>,
@@ -91,7 +88,7 @@ impl<A> FoldState<A> {
             return delivery.stop_probe();
         }
         let record = delivery.handle().key();
-        let folds = self.shards.entry((record.shard, record.record_id.generation())).or_insert_with(|| {
+        let folds = self.shards.entry(delivery.handle().generation()).or_insert_with(|| {
             let stores_positions =
                 self.is_builtin_sink || delivery.handle().settings().position_sink == PositionSink::User;
             let is_per_record = self.recent_repeats.get(&record.shard).is_some_and(|(_, is_frequent)| *is_frequent);

@@ -44,6 +44,9 @@ pub(crate) struct ShardHandle {
     pub(super) epoch: u64,
 }
 
+/// The serial number of a shard, and one of its generations.
+pub(crate) type Generation = (usize, u64);
+
 /// An event that an adapter or a sink reports for the statistics, the log, or later decisions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StepEvent<'a> {
@@ -85,6 +88,11 @@ impl ShardHandle {
     #[inline]
     pub(crate) fn key(&self) -> RecordKey {
         RecordKey { shard: self.state.serial, record_id: self.record_id }
+    }
+
+    #[inline]
+    pub(crate) fn generation(&self) -> Generation {
+        (self.state.serial, self.record_id.generation())
     }
 
     #[inline]

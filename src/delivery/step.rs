@@ -50,7 +50,7 @@ pub(crate) use crate::{
         failed_batch::{report_batch_halving, report_batch_nack},
         open_read::OpenReadGuard,
         positions::{blocking_record, sink_positions},
-        shard_handle::{ShardHandle, StepEvent},
+        shard_handle::{Generation, ShardHandle, StepEvent},
         step::{
             buffered::{Buffered, BufferedDelivery, FlowControlHold},
             drain_policy::DrainWait,

@@ -20,7 +20,7 @@ use crate::{
     config::position_sink::PositionSink,
     delivery::{
         Delivery,
-        step::{Buffered, ResequenceStage, StageArrival, next_recheck, poll_scope, wait_after_input_end},
+        step::{Buffered, Generation, ResequenceStage, StageArrival, next_recheck, poll_scope, wait_after_input_end},
     },
     util::timer::Timer,
 };
@@ -41,15 +41,6 @@ pub(crate) enum OrderedRecord<T> {
     Parts(Vec<Delivery<T>>),
 }
 
-/// The serial number and the generation of a shard.
-type LaneKey = (usize, u64);
-
-/// Returns the key of the resequencer lane that holds this delivery if it arrives early.
-fn lane_key<T>(delivery: &Delivery<T>) -> LaneKey {
-    let record = delivery.handle().key();
-    (record.shard, record.record_id.generation())
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResequencerInput {
     Open,
@@ -68,9 +59,9 @@ pub(crate) struct Resequencer<T> {
     /// The remaining parts of the record that is being yielded.
     parts: Buffered<vec::IntoIter<Delivery<T>>>,
     /// The held records, in one lane for each generation of a shard. No lane is empty.
-    lanes: BTreeMap<LaneKey, ResequencerLane<T>>,
+    lanes: BTreeMap<Generation, ResequencerLane<T>>,
     /// The lanes whose first record may be able to pass.
-    lanes_to_check: Vec<LaneKey>,
+    lanes_to_check: Vec<Generation>,
     input: ResequencerInput,
     /// When a record was last added to a lane. `None` until the next poll reads the clock.
     last_held_at: Option<Instant>,
@@ -205,7 +196,7 @@ impl<T> Resequencer<T> {
             };
         delivery.set_shuffled(false);
         let arrival = delivery.move_to_stage(stage);
-        let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&lane_key(delivery));
+        let has_lane = || !self.lanes.is_empty() && self.lanes.contains_key(&delivery.handle().generation());
         // A probe is older than every record that it could wait for.
         ((arrival != StageArrival::InOrder || has_lane()) && !delivery.is_probe()).then_some(arrival)
     }
@@ -213,7 +204,7 @@ impl<T> Resequencer<T> {
     /// Adds a delivery that cannot pass yet to its shard's lane. A stale delivery is nacked instead, along with the
     /// held parts of its record. Schedules a check of the lane unless more parts of the record are missing.
     fn hold(&mut self, delivery: Delivery<T>, arrival: StageArrival) {
-        let key = lane_key(&delivery);
+        let key = delivery.handle().generation();
         if arrival == StageArrival::Stale {
             self.lanes.entry(key).and_modify(|lane| lane.nack_record(delivery.handle().key().record_id));
             delivery.nack_unseen();

@@ -3,16 +3,12 @@
 use foldhash::HashSet;
 use tokio::time::Instant;
 
-use super::{
-    item_queue::ItemQueue,
-    shard_gate::{Generation, ShardGate, generation},
-    sub_batches::SubBatches,
-};
+use super::{item_queue::ItemQueue, shard_gate::ShardGate, sub_batches::SubBatches};
 use crate::{
     config::timing::LONG_REFUSAL,
     delivery::{
         Delivery,
-        step::{ShardHandle, SinkId, StepId},
+        step::{Generation, ShardHandle, SinkId, StepId},
     },
 };
 
@@ -47,7 +43,7 @@ pub(super) struct ChunkProgress {
 fn shards_of<'a, T: 'a>(rows: impl Iterator<Item = &'a Delivery<T>>) -> Vec<ShardHandle> {
     let (mut seen, mut last) = (HashSet::default(), None);
     let is_first = |shard: &&ShardHandle| {
-        let generation = generation(shard);
+        let generation = shard.generation();
         last.replace(generation) != Some(generation) && seen.insert(generation)
     };
     rows.map(Delivery::handle).filter(is_first).cloned().collect()
@@ -63,7 +59,7 @@ impl<T> Chunk<T> {
     /// Returns the generations whose later rows must wait for this chunk.
     pub(super) fn blocked_generations(&self) -> impl Iterator<Item = Generation> {
         let blocks = self.sub_batches.is_ordered() || self.progress.kind == ChunkKind::Refused;
-        self.progress.shards.iter().take(if blocks { usize::MAX } else { 0 }).map(generation)
+        self.progress.shards.iter().take(if blocks { usize::MAX } else { 0 }).map(ShardHandle::generation)
     }
 
     /// Returns whether the sink has refused every call for this chunk for so long that the chunk may be the cause.
@@ -73,14 +69,14 @@ impl<T> Chunk<T> {
 
     /// Returns whether the chunk had rows of this generation when it was parked.
     pub(super) fn has_generation(&self, wanted: Generation) -> bool {
-        self.progress.shards.iter().any(|shard| generation(shard) == wanted)
+        self.progress.shards.iter().any(|shard| shard.generation() == wanted)
     }
 
     /// Returns the only generation that the search still suspects, if it is only one. Halving sorts the rows by shard.
     pub(super) fn suspected_generation(&self) -> Option<Generation> {
         let rows = self.sub_batches.queued.items();
         let (first, last) = rows.front().zip(rows.get(self.sub_batches.search().suspects() - 1))?;
-        first.handle().shares_generation(last.handle()).then(|| generation(first.handle()))
+        first.handle().shares_generation(last.handle()).then(|| first.handle().generation())
     }
 
     /// Moves the rows that must not get a call now to the `gate`, which holds or nacks them.
@@ -121,11 +117,11 @@ impl<T> Chunk<T> {
             }
             shards
         };
-        let kept: HashSet<Generation> = suspects.iter().map(generation).collect();
+        let kept: HashSet<Generation> = suspects.iter().map(ShardHandle::generation).collect();
         self.progress.shards = suspects;
         let mut bystanders = Vec::new();
         let take = |rows: &mut Vec<Delivery<T>>| {
-            bystanders.extend(rows.extract_if(.., |row| !kept.contains(&generation(row.handle()))));
+            bystanders.extend(rows.extract_if(.., |row| !kept.contains(&row.handle().generation())));
         };
         if self.sub_batches.refused_for(now).is_some() {
             self.sub_batches.filter_queued(take);

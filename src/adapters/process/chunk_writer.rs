@@ -27,7 +27,7 @@ use super::{
     handler_call::{Handler, HandlerCall},
     item_queue::ItemQueue,
     search::SearchHistory,
-    shard_gate::{Generation, ShardGate},
+    shard_gate::ShardGate,
     sub_batches::SubBatchStep,
     turns::Turns,
 };
@@ -35,7 +35,7 @@ use crate::{
     adapters::{batches::batch::Batch, chunks::buffer::ChunkBuffer},
     delivery::{
         Delivery,
-        step::{Assignment, CallLimit, MAX_WAITING_ITEMS, StepEvent, poll_scope},
+        step::{Assignment, CallLimit, Generation, MAX_WAITING_ITEMS, StepEvent, poll_scope},
     },
 };
 

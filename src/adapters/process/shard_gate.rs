@@ -13,7 +13,7 @@ use crate::{
     config::timing::ASSIGNMENT_RECHECK_INTERVAL,
     delivery::{
         Delivery,
-        step::{Assignment, AssignmentStatus, Buffered, RecordKey, ShardHandle, StoppedShards},
+        step::{Assignment, AssignmentStatus, Buffered, Generation, RecordKey, ShardHandle, StoppedShards},
     },
 };
 
@@ -43,17 +43,9 @@ fn decide(status: AssignmentStatus, earlier: RowDecision) -> RowDecision {
     }
 }
 
-/// The serial number of a shard, and one of its generations.
-pub(super) type Generation = (usize, u64);
-
-pub(super) fn generation(shard: &ShardHandle) -> Generation {
-    let key = shard.key();
-    (key.shard, key.record_id.generation())
-}
-
 fn generations<T>(rows: &[Delivery<T>]) -> HashMap<Generation, &ShardHandle> {
     let runs = rows.chunk_by(|row, next| row.handle().shares_generation(next.handle()));
-    runs.map(|run| (generation(run[0].handle()), run[0].handle())).collect()
+    runs.map(|run| (run[0].handle().generation(), run[0].handle())).collect()
 }
 
 /// Holds back the rows of suspended and blocked shards, and tracks the shards whose rows are left to the next owner.
@@ -110,8 +102,8 @@ impl<T> ShardGate<T> {
         if excluded.is_empty() {
             return;
         }
-        for row in rows.extract_if(.., |row| excluded.contains_key(&generation(row.handle()))) {
-            if excluded.get(&generation(row.handle())) == Some(&RowDecision::Suspend) {
+        for row in rows.extract_if(.., |row| excluded.contains_key(&row.handle().generation())) {
+            if excluded.get(&row.handle().generation()) == Some(&RowDecision::Suspend) {
                 self.hold(row);
             } else {
                 self.nack_for_next_owner(row);
@@ -127,7 +119,7 @@ impl<T> ShardGate<T> {
         let shards = generations(rows).into_iter();
         let leaving: HashSet<Generation> =
             shards.filter(|(_, shard)| !keeps(shard.assignment())).map(|(generation, _)| generation).collect();
-        for row in rows.extract_if(.., |row| leaving.contains(&generation(row.handle()))) {
+        for row in rows.extract_if(.., |row| leaving.contains(&row.handle().generation())) {
             self.nack_for_next_owner(row);
         }
     }
@@ -162,7 +154,7 @@ impl<T> ShardGate<T> {
     /// Holds a row back until [`take_free`](Self::take_free) finds that its shard need not wait.
     pub(super) fn hold(&mut self, row: Delivery<T>) {
         self.recheck_at.get_or_insert_with(|| Instant::now() + ASSIGNMENT_RECHECK_INTERVAL);
-        let rows = self.held.entry(generation(row.handle())).or_default();
+        let rows = self.held.entry(row.handle().generation()).or_default();
         rows.hold.stop_shard(row.handle(), &self.stopped);
         rows.push(row);
     }
