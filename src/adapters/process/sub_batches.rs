@@ -478,11 +478,8 @@ impl<T> SubBatches<T> {
             BatchAction::Halve(reason) => {
                 if let Some(record) = sub_batch.deliveries.first() {
                     record.handle().report(StepEvent::BatchHalved);
-                    if self.kind == BatchKind::Chunk {
-                        report_batch_halving(&sub_batch.deliveries, &reason);
-                    } else {
-                        record.on_call_failure(&reason);
-                    }
+                    let reported = if self.kind == BatchKind::Chunk { sub_batch.len() } else { 1 };
+                    report_batch_halving(&sub_batch.deliveries[..reported], &reason);
                 }
                 // Halving then soon sets the shards without a bad record free.
                 if self.kind == BatchKind::Chunk {

@@ -2,18 +2,11 @@
 //! downstream sink.
 
 use crate::{
-    config::redelivery::NackReason,
     delivery::{delivered_record::BackoffKind, record::Delivery, step::overload::OverloadBackoff},
-    engine::state::{failures::check::UncheckedAttempts, watchdog::failed_records::AttemptFailure},
+    engine::state::failures::check::UncheckedAttempts,
 };
 
 impl<T> Delivery<T> {
-    /// Reports a failed call to the watchdog, for a call that started with this delivery and does not lead to a nack.
-    pub(crate) fn on_call_failure(&self, reason: &NackReason) {
-        let failure = AttemptFailure { part: self.acker.delivered.part_id(), ..AttemptFailure::without_delay(reason) };
-        self.handle().state.on_attempt_failed(self.handle().record_id, &failure, false);
-    }
-
     /// Reports to the watchdog that a call has succeeded for a part that may have failed in the same step before.
     ///
     /// Does nothing for a whole record, whose failures are cleared when it is settled.
