@@ -44,12 +44,12 @@ mod watched_calls;
 
 pub(crate) use crate::{
     delivery::{
-        acker::StageArrival,
         commit_all::ack_all,
         drop_scope::{DropScope, ShieldEnd, ShieldStart, shielded},
         failed_batch::{report_batch_halving, report_batch_nack},
         open_read::OpenReadGuard,
         positions::{blocking_record, sink_positions},
+        record::StageArrival,
         shard_handle::{Generation, ShardHandle, StepEvent},
         step::{
             buffered::{Buffered, BufferedDelivery, FlowControlHold},
