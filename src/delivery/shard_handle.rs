@@ -205,7 +205,7 @@ impl ShardHandle {
 
     /// Returns a counter that changes whenever a part of any record in the shard is nacked.
     pub(crate) fn failed_part_count(&self) -> usize {
-        self.state.failed_parts()
+        self.state.failed_parts.load(Ordering::Acquire)
     }
 
     /// Returns `true` if the record is being retried after [`StepEvent::FailedInSink`]. The call clears the flag, so
