@@ -32,7 +32,7 @@ use crate::{
         id::{SequenceNumber, ShardId},
         sink_position::SinkPosition,
     },
-    util::mutex::lock,
+    util::{count_guard::CountGuard, mutex::lock},
 };
 
 /// A handle to one generation of a shard, tied to one of its records. Unlike an acker, a handle carries no
@@ -273,6 +273,11 @@ impl ShardHandle {
     /// (B14).
     pub(crate) fn parallel_polls(&self) -> &TaskTracker {
         &self.state.context.pipeline.parallel_polls
+    }
+
+    /// Counts the task of a parallel call until the guard is dropped.
+    pub(crate) fn count_parallel_call(&self) -> CountGuard {
+        CountGuard::new(&self.state.context.pipeline.parallel_calls, 1)
     }
 
     /// Returns `true` if the subscription has not been polled since it yielded its last item.

@@ -97,15 +97,17 @@ where
     Fut: Future<Output: Send> + Send + 'static,
 {
     // The future of an SDK call is many kilobytes large. Box it, or it would be copied into each future that wraps it.
-    let mut call = Box::pin(call);
+    let counted = (Box::pin(call), shard.count_parallel_call());
     let task = async move {
+        // The tuple is moved whole, so that the call is dropped before its guard.
+        let mut counted = counted;
         let until_drained = pin!(poll_fn(|cx| {
             // Stop here instead of waiting for the step, which drops its calls only once the close is over. By then
             // another instance may own the shard (L9).
             if shard.is_drain_expired() {
                 return Poll::Ready(None);
             }
-            call.poll_unpin(cx).map(Some)
+            counted.0.poll_unpin(cx).map(Some)
         }));
         scheduler.run(until_drained, shard.parallel_polls(), queue_time.as_ref()).await
     };

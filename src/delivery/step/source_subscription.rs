@@ -89,7 +89,9 @@ impl SourceSubscription {
 
     /// Returns `true` if the subscription drains for deliveries that the program still holds.
     pub(super) fn awaits_program(&self) -> bool {
-        self.context.lifecycle.can_settle() && self.context.pipeline.holds_deliveries()
+        let pipeline = &self.context.pipeline;
+        // In this order, because an aborted task drops its delivery before it leaves the count.
+        self.context.lifecycle.can_settle() && pipeline.parallel_calls.load(Relaxed) == 0 && pipeline.holds_deliveries()
     }
 
     /// Returns the close report, or `None` until `poll_closed` has returned `Ready`.

@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, channel::mpsc, stream};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    Batch, ChunkStreamExt, DeliveryStreamExt, KinesisStream, TryChunkStreamExt,
+    Batch, ChunkStreamExt, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
         model::harness::{Harness, millis, reliable, seconds},
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
@@ -36,10 +36,15 @@ fn retrying(items: Items, time: fn(usize) -> u64) -> Items {
     items.map_retrying(8, find).boxed()
 }
 
+#[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
+async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
+    run(ending, rows, first).await.map(Result::unwrap)
+}
+
 /// Returns what the ending has written, or `None` if it still runs after 400 s.
 /// The call for `a0` takes `first` seconds.
 #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
-async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
+async fn run(ending: &str, rows: Items, first: u64) -> Option<Result<Vec<String>, KinesisError>> {
     let written = RefCell::new(Vec::new());
     let write = async |row: &Item| {
         sleep(seconds(if row.payload() == "a0" { first } else { 0 })).await;
@@ -52,8 +57,7 @@ async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
         "process" => rows.batches(1).unwrap().process(1, &write_batch).boxed_local(),
         _ => rows.try_chunks_timeout(1, millis(50)).process_chunks(&write_batch).boxed_local(),
     };
-    timeout(seconds(400), pipeline).await.ok()?.unwrap();
-    Some(written.take())
+    Some(timeout(seconds(400), pipeline).await.ok()?.map(|()| written.take()))
 }
 
 // B9
@@ -164,4 +168,22 @@ async fn a_job_under_for_each_chunk_can_settle_what_it_has_kept() {
     kept.into_iter().flatten().for_each(Item::ack);
     sleep(seconds(1)).await;
     assert_eq!(harness.checkpoint("a").await, "after a4");
+}
+
+// B9, B14
+#[tokio::test(start_paused = true)]
+async fn an_ending_waits_for_the_close_although_an_aborted_task_holds_a_record() {
+    for ending in ENDINGS {
+        let harness = Harness::new(&["a"]);
+        harness.kinesis.put("a", 3);
+        let rows = items(harness.instance("me").subscribe(reliable()).await);
+        let failure = stream::once(sleep(millis(500)).map(|()| Err(KinesisError::invalid("input", "broken"))));
+        let find = async |item: &Item| {
+            sleep(seconds(if index(item) == 2 { 1_000 } else { 0 })).await;
+            Ok::<_, Infallible>(item.payload().clone())
+        };
+        let rows = stream::select(rows.map_retrying(8, find).parallel(), failure).boxed();
+        assert!(matches!(run(ending, rows, 0).await, Some(Err(KinesisError::Invalid { .. }))), "{ending}");
+        assert_eq!(harness.checkpoint("a").await, "after a1", "{ending}");
+    }
 }
