@@ -1,5 +1,6 @@
 //! The endings give the same error the same meaning, and no default timeout fails a slow call (A8, A14, B9).
 
+mod fleets;
 mod open_inputs;
 mod table;
 

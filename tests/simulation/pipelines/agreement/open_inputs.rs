@@ -18,17 +18,17 @@ use crate::{
     },
 };
 
-const ENDINGS: [&str; 3] = ["handle", "process", "process_chunks"];
+pub(super) const ENDINGS: [&str; 3] = ["handle", "process", "process_chunks"];
 const BATCHES: [&str; 2] = ["process", "process_chunks"];
 
-async fn records(shard: &str, count: usize, stream: KinesisStream) -> Items {
+pub(super) async fn records(shard: &str, count: usize, stream: KinesisStream) -> Items {
     let harness = Harness::new(&[shard]);
     harness.kinesis.put(shard, count);
     items(harness.instance("me").subscribe(stream).await)
 }
 
 /// A `map_retrying` whose call takes `time(index)` seconds.
-fn retrying(items: Items, time: fn(usize) -> u64) -> Items {
+pub(super) fn retrying(items: Items, time: fn(usize) -> u64) -> Items {
     let find = async move |item: &Item| {
         sleep(seconds(time(index(item)))).await;
         Ok::<_, Infallible>(item.payload().clone())
@@ -37,7 +37,7 @@ fn retrying(items: Items, time: fn(usize) -> u64) -> Items {
 }
 
 #[expect(clippy::future_not_send, reason = "the endings are boxed without `Send`")]
-async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
+pub(super) async fn written(ending: &str, rows: Items, first: u64) -> Option<Vec<String>> {
     run(ending, rows, first).await.map(Result::unwrap)
 }
 
