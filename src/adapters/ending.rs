@@ -29,11 +29,6 @@ pub(crate) trait Calls<E> {
     /// Runs the calls until nothing can proceed. Returns `Ready` once they are finished, or once the input reports that
     /// a deadline has passed. The result is the error that has ended the step, if any.
     fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>>;
-
-    /// Returns how many items the source may still yield, or `None` if that is unknown.
-    fn max_remaining(&self) -> Option<usize> {
-        None
-    }
 }
 
 /// The future of a step that ends a pipeline.
@@ -59,7 +54,7 @@ impl<C: Calls<E>, E: From<KinesisError>> Future for Ending<C, E> {
         let mut this = self.project();
         if let Some(mut calls) = this.calls.as_mut().as_pin_mut() {
             let started_at = Instant::now();
-            let polled = catch_unwind(AssertUnwindSafe(|| poll_until_stall(calls.as_mut(), cx)));
+            let polled = catch_unwind(AssertUnwindSafe(|| calls.as_mut().poll_calls(cx)));
             calls.as_mut().input().record_busy_since(started_at);
             let result = match polled {
                 Ok(polled) => Ok(ready!(polled)),
@@ -73,20 +68,6 @@ impl<C: Calls<E>, E: From<KinesisError>> Future for Ending<C, E> {
         let Some((input, result)) = this.closing.take() else { return Poll::Pending };
         let result = result.unwrap_or_else(|panic| resume_unwind(panic));
         Poll::Ready(input.end_with(result).and_then(|()| Ok(outcome?)))
-    }
-}
-
-/// Runs the calls until they are finished, or until an earlier step has stalled and leaves it to the ending to give up.
-fn poll_until_stall<E>(mut calls: Pin<&mut impl Calls<E>>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
-    let polled = calls.as_mut().poll_calls(cx);
-    let stall = calls.as_mut().input().take_earlier_stall();
-    match stall {
-        // Without a bound, the input may be a channel that is still open, and the step a read on the side.
-        Some(waited) if polled.is_pending() && calls.max_remaining().is_some() => {
-            calls.input().give_up(Some(0), waited);
-            Poll::Ready(Ok(()))
-        }
-        _ => polled,
     }
 }
 

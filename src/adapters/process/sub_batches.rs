@@ -478,6 +478,7 @@ impl<T> SubBatches<T> {
             BatchAction::Halve(reason) => {
                 if let Some(record) = sub_batch.deliveries.first() {
                     record.handle().report(StepEvent::BatchHalved);
+                    // Only a chunk is reported as a range. Otherwise the failure is reported for the first record.
                     let reported = if self.kind == BatchKind::Chunk { sub_batch.len() } else { 1 };
                     report_batch_halving(&sub_batch.deliveries[..reported], &reason);
                 }

@@ -16,18 +16,18 @@ use crate::client::aws::config::redact_endpoint;
 
 /// An interceptor that records the endpoint of one call's first attempt. Clones share the recorded endpoint.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OnDestination(Arc<OnceLock<String>>);
+pub(crate) struct Destination(Arc<OnceLock<String>>);
 
-impl OnDestination {
+impl Destination {
     /// Returns the endpoint, redacted for logging, or `None` if no attempt has been sent.
     pub(crate) fn get(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
 }
 
-impl Intercept for OnDestination {
+impl Intercept for Destination {
     fn name(&self) -> &'static str {
-        "OnDestination"
+        "Destination"
     }
 
     fn read_before_transmit(

@@ -25,7 +25,7 @@ use crate::{
             config::{self, timeouts},
             credentials::{self, BackgroundCredentials, LoadError},
             dead_connections::DeadConnections,
-            destination::OnDestination,
+            destination::Destination,
             http_clients::{CALL_SILENCE_THRESHOLD, DefaultClientFactory},
             proxy,
         },
@@ -172,7 +172,7 @@ impl Service for SdkService {
             self.wait_for_credentials(Action::DescribeStreamSummary).await?;
             let (time, StreamParams { name, arn }) = (ResponseTime::default(), StreamParams::new(stream));
             let call = self.client.describe_stream_summary().set_stream_name(name).set_stream_arn(arn);
-            let destination = OnDestination::default();
+            let destination = Destination::default();
             let call = call.customize().interceptor(time.clone()).interceptor(destination.clone());
             let warn = || self.warn_no_response(stream, destination.get());
             let output = notify_if_slow(DESCRIBE_WARNING_DELAY, Box::pin(call.send()), warn).await;

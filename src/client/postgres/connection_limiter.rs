@@ -70,6 +70,7 @@ impl ConnectionLimiter {
             );
         }
         // The permit becomes active again when it is dropped, even if that is because its runtime shuts down.
+        // The guard comes first, so that the count rises before a waiter gets the permit.
         let active_permits = Arc::clone(&self.active_permits);
         let suspended = (OnDrop(move || _ = active_permits.fetch_add(1, Relaxed)), permit);
         tokio::spawn(async move {

@@ -9,7 +9,7 @@ use crate::{
     util::mutex::lock,
 };
 
-/// The cached lease counters, at most one per row.
+/// The holder and the counter of each row, as of the last response.
 #[derive(Debug, Default)]
 pub(super) struct CounterCache(Mutex<HashMap<LeaseKey, (Held, u64)>>);
 

@@ -33,7 +33,7 @@ mod tests {
 
     // E5
     #[test]
-    fn a_warning_of_unowned_shards_comes_once_after_a_time_to_live() {
+    fn a_problem_is_reported_once_after_it_has_lasted() {
         let (start, ttl) = (Instant::now(), Duration::from_secs(10));
         let mut unowned = LastingProblem::default();
         // Seconds, how many shards are unowned, and whether to warn.

@@ -223,7 +223,8 @@ impl Checkpointer {
         }
     }
 
-    /// Sets the time until which no record has arrived after the last record read. `None` ends the quiet period.
+    /// Sets the time, in Unix milliseconds, until which no record has arrived after the last record read (R14). `None`
+    /// ends the quiet period.
     pub(crate) fn set_quiet(&mut self, until: Option<i64>) {
         let was_sent = self.quiet.is_some_and(|quiet| quiet.was_sent);
         self.quiet = until.map(|until| QuietPeriod { until, was_sent });
