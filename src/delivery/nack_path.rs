@@ -36,6 +36,7 @@ use crate::{
         verdicts::OpenVerdict,
         watchdog::failed_records::AttemptFailure,
     },
+    util::count_guard::CountGuard,
 };
 
 impl DeliveredRecord {
@@ -284,6 +285,8 @@ struct WaitingAttempt {
     delivered: DeliveredRecord,
     stage: ResequenceStage,
     _open_read: Option<OpenReadGuard>,
+    /// Set for a part, which `awaiting_check` leaves out.
+    _task: Option<CountGuard>,
 }
 
 impl WaitingAttempt {
@@ -296,7 +299,8 @@ impl WaitingAttempt {
         // The record of a part may have other parts in the pipeline.
         let records = usize::from(delivered.part_id().is_none());
         delivered.handle.state.context.pipeline.awaiting_check.fetch_add(records, Relaxed);
-        Self { _open_read: OpenReadGuard::for_shard(&delivered.handle), delivered, stage }
+        let task = delivered.part_id().map(|_| delivered.handle.count_task());
+        Self { _open_read: OpenReadGuard::for_shard(&delivered.handle), _task: task, delivered, stage }
     }
 }
 

@@ -275,9 +275,9 @@ impl ShardHandle {
         &self.state.context.pipeline.parallel_polls
     }
 
-    /// Counts the task of a parallel call until the guard is dropped.
-    pub(crate) fn count_parallel_call(&self) -> CountGuard {
-        CountGuard::new(&self.state.context.pipeline.parallel_calls, 1)
+    /// Counts a task that holds a delivery until the guard is dropped, so that an ending waits for it (B9).
+    pub(crate) fn count_task(&self) -> CountGuard {
+        CountGuard::new(&self.state.context.pipeline.record_tasks, 1)
     }
 
     /// Returns `true` if the subscription has not been polled since it yielded its last item.

@@ -97,7 +97,7 @@ where
     Fut: Future<Output: Send> + Send + 'static,
 {
     // The future of an SDK call is many kilobytes large. Box it, or it would be copied into each future that wraps it.
-    let counted = (Box::pin(call), shard.count_parallel_call());
+    let counted = (Box::pin(call), shard.count_task());
     let task = async move {
         // The tuple is moved whole, so that the call is dropped before its guard.
         let mut counted = counted;

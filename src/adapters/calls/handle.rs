@@ -168,10 +168,6 @@ where
         &mut self.project().calls.executor.input
     }
 
-    fn max_remaining(&self) -> Option<usize> {
-        self.source.size_hint().1
-    }
-
     fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
         let mut this = self.project();
         // Boxed, because an error is three times the size of a delivery, and each item is moved often.

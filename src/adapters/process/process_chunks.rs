@@ -194,10 +194,6 @@ where
         &mut self.project().buffer.input
     }
 
-    fn max_remaining(&self) -> Option<usize> {
-        self.source.size_hint().1
-    }
-
     fn poll_calls(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), E>> {
         let mut this = self.project();
         let polled = this.poll_phases(cx);

@@ -154,18 +154,20 @@ impl StepInput {
         if !self.sources.iter().any(is_origin) {
             self.add_source(context, false);
         }
-        for source in self.sources.iter_mut().filter(|source| is_origin(source)) {
-            source.has_items = true;
-            source.fed_ending = self.ending.map(|_| CountGuard::new(&context.pipeline.fed_endings, 1));
-        }
+        self.sources.iter_mut().for_each(|source| source.has_items |= is_origin(source));
+        self.update_impatience();
     }
 
-    /// Tells the earlier steps whether they have a progress timeout (B9).
+    /// Tells the earlier steps which of them may give up on their items, and end early (B9).
+    ///
+    /// A closure may read another subscription on the side, and would take a part of its items for all of them. Its
+    /// steps are created after the ending, so such steps may give up only once an item has shown that they feed it.
     fn update_impatience(&mut self) {
         let is_job = self.drain_policy.has_known_length || self.is_bounded();
         let is_impatient = self.ending.is_some_and(|needs| needs.takes_deliveries && (needs.closes_sources || !is_job));
         for source in &mut self.sources {
-            source.impatience = is_impatient.then(|| CountGuard::new(&source.context.pipeline.impatient_endings, 1));
+            let before = if source.has_items { StepId::MAX } else { self.id };
+            source.impatience = is_impatient.then(|| source.context.pipeline.let_steps_give_up(before));
         }
     }
 
@@ -316,7 +318,7 @@ impl StepInput {
             let lifecycle = &source.context.lifecycle;
             // A requested close enforces its own deadline, and a step that closes its sources ends with them.
             self.ending.map_or_else(
-                || source.feeds_ending(),
+                || source.feeds_ending(self.id),
                 |needs| lifecycle.is_running() || !needs.closes_sources && lifecycle.close_request().is_none(),
             )
         };
@@ -347,7 +349,7 @@ impl StepInput {
     /// this many `items`. The downstream steps then start their drain timeouts, although their own input has not ended
     /// yet.
     pub(crate) fn announce_end(&mut self, items: usize) {
-        for source in self.sources.iter_mut().filter(|source| self.ending.is_none() && source.feeds_ending()) {
+        for source in self.sources.iter_mut().filter(|source| self.ending.is_none() && source.feeds_ending(self.id)) {
             source.announced_end = Some(source.context.pipeline.input_end.announce(items));
         }
     }
@@ -433,29 +435,6 @@ impl StepInput {
             }
             ready!(self.timer.poll(at, cx));
         }
-        let waited = limit.unwrap_or(drain);
-        // A closure may read this step on the side, and would take a part of its items for all of them. So the step ends
-        // its stream only if its items are known to reach the ending, and otherwise leaves the decision to that.
-        if !self.is_ending() && self.timed_contexts().all(|context| context.pipeline.fed_endings.load(Relaxed) == 0) {
-            self.timed_contexts().for_each(|context| context.pipeline.input_end.report_stall(waited));
-            return Poll::Pending;
-        }
-        self.give_up(items, waited);
-        Poll::Ready(())
-    }
-
-    /// Returns for how long an earlier step has made no progress, if that step leaves it to this ending to give up, and
-    /// no subscription may yield more.
-    pub(crate) fn take_earlier_stall(&self) -> Option<Duration> {
-        if self.sources.iter().any(|source| source.has_items) {
-            return None;
-        }
-        let stall = self.timed_contexts().filter_map(|context| context.pipeline.input_end.take_stall()).max();
-        stall.filter(|_| !self.is_open())
-    }
-
-    /// Records and logs that the step abandons its `items`, and those of the earlier steps.
-    pub(crate) fn give_up(&mut self, items: Option<usize>, waited: Duration) {
         self.contexts().for_each(|context| context.job.has_cancelled_calls.store(true, Relaxed));
         // The warning also counts the items of upstream steps, which are abandoned too. Withdraw this step's items from
         // the announced total, so that they are counted only once.
@@ -463,12 +442,13 @@ impl StepInput {
         if let Some((context, upstream)) = self.upstream_items() {
             let left = items.map(|items| items + upstream);
             tracing::warn!(
-                stream = %context.stream, consumer = %context.consumer, left, ?waited,
+                stream = %context.stream, consumer = %context.consumer, left, waited = ?limit.unwrap_or(drain),
                 "the drain ran out: the input has ended, and no item has been finished for this long. Calls are \
                  cancelled, and the next start delivers the items that are left. If calls take so long, raise \
                  `drain_timeout`"
             );
         }
+        Poll::Ready(())
     }
 
     /// Logs a warning that the pipeline is still finishing its items although its input ended `drain` ago. `items` is

@@ -15,7 +15,7 @@ use futures::{
 use super::{poll_scope, watched_calls::WatchedChunkCall};
 use crate::{
     delivery::open_read::OpenReadGuard,
-    engine::state::{context::SubscriptionContext, lifecycle::CloseCause},
+    engine::state::{context::SubscriptionContext, lifecycle::CloseCause, progress::stage::StepId},
     error::{KinesisError, service::StoreError},
     types::close_report::CloseReport,
     util::{count_guard::CountGuard, stopwatch::StopwatchGuard},
@@ -33,10 +33,9 @@ pub(super) struct SourceSubscription {
     /// subscription's deliveries.
     pub(super) is_polled: bool,
     pub(super) has_items: bool,
-    /// Set while the step, an ending, gives the earlier steps a progress timeout.
+    /// Set while the step, an ending, lets the earlier steps give up on this subscription's items.
     pub(super) impatience: Option<CountGuard>,
-    /// Set once the step, an ending, has received an item of this subscription.
-    pub(super) fed_ending: Option<CountGuard>,
+    /// Set while the step announces that its input has ended.
     pub(super) announced_end: Option<[CountGuard; 2]>,
     /// Measures the time in which the step has no free slot. `None` at other times.
     pub(super) saturation: Option<StopwatchGuard>,
@@ -63,7 +62,6 @@ impl SourceSubscription {
             is_polled,
             has_items: false,
             impatience: None,
-            fed_ending: None,
             announced_end: None,
             saturation: None,
             open_read: None,
@@ -79,19 +77,19 @@ impl SourceSubscription {
         listener.register(cx.waker());
     }
 
-    /// Returns `true` if the subscription is running, and is polled by the step and by an impatient ending.
-    pub(super) fn feeds_ending(&self) -> bool {
+    /// Returns `true` if the subscription is running, and `step` lies between it and an ending that lets it give up.
+    pub(super) fn feeds_ending(&self, step: StepId) -> bool {
         // An ending registers only after its first poll, in which the input may already end.
         let is_first_poll = || !self.context.job.has_reporting_step() && poll_scope::is_polled_by_closer();
-        let has_ending = self.context.pipeline.impatient_endings.load(Relaxed) > 0 || is_first_poll();
+        let has_ending = self.context.pipeline.may_give_up(step) || is_first_poll();
         self.is_polled && self.context.lifecycle.is_running() && has_ending
     }
 
     /// Returns `true` if the subscription drains for deliveries that the program still holds.
     pub(super) fn awaits_program(&self) -> bool {
         let pipeline = &self.context.pipeline;
-        // In this order, because an aborted task drops its delivery before it leaves the count.
-        self.context.lifecycle.can_settle() && pipeline.parallel_calls.load(Relaxed) == 0 && pipeline.holds_deliveries()
+        // In this order, because a task drops its delivery before it leaves the count.
+        self.context.lifecycle.can_settle() && pipeline.record_tasks.load(Relaxed) == 0 && pipeline.holds_deliveries()
     }
 
     /// Returns the close report, or `None` until `poll_closed` has returned `Ready`.

@@ -3,15 +3,12 @@
 //! A side channel is needed because the end of a stream follows its last item, so it never reaches a step that hangs
 //! and takes no more items.
 
-use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use crate::util::{count_guard::CountGuard, mutex::lock};
+use crate::util::count_guard::CountGuard;
 
 /// Counters through which the steps of one subscription announce that their input has ended.
 ///
@@ -21,7 +18,6 @@ pub(crate) struct InputEnd {
     ended_steps: Arc<AtomicUsize>,
     pending_items: Arc<AtomicUsize>,
     busy_polls: AtomicUsize,
-    stall: Mutex<Option<Duration>>,
 }
 
 impl InputEnd {
@@ -47,15 +43,5 @@ impl InputEnd {
     /// polled.
     pub(crate) fn busy_polls(&self) -> usize {
         self.busy_polls.load(Relaxed)
-    }
-
-    /// Tells the ending that a step has made no progress for its timeout, which is `waited`. The step repeats this in
-    /// each poll.
-    pub(crate) fn report_stall(&self, waited: Duration) {
-        *lock(&self.stall) = Some(waited);
-    }
-
-    pub(crate) fn take_stall(&self) -> Option<Duration> {
-        lock(&self.stall).take()
     }
 }

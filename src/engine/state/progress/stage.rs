@@ -24,10 +24,13 @@ impl ResequenceStage {
 }
 
 /// Identifies the user function of a step. A success of one function does not end the outage of another (B2).
+/// A step that is created later has a greater id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StepId(usize);
+pub(crate) struct StepId(pub(in crate::engine::state) usize);
 
 impl StepId {
+    pub(crate) const MAX: Self = Self(usize::MAX);
+
     pub(crate) fn unique() -> Self {
         Self(SinkId::unique().0)
     }

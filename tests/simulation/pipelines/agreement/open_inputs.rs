@@ -114,11 +114,20 @@ async fn a_read_on_the_side_is_not_cut_short() {
 
 // B9
 #[tokio::test(start_paused = true)]
-async fn a_record_is_left_whole_if_the_input_has_ended_and_its_read_on_the_side_makes_no_progress() {
+async fn a_read_on_the_side_is_finished_after_the_input_has_ended() {
     for ending in ENDINGS {
         let outer = through_channel(records("a", 1, reliable()).await).take_until(sleep(seconds(5)));
-        let rows = joined(outer.boxed()).await;
-        assert_eq!(written(ending, rows, 0).await, Some(Vec::new()), "{ending}");
+        assert_eq!(written(ending, joined(outer.boxed()).await, 0).await.unwrap(), ["a0+3"], "{ending}");
+    }
+}
+
+// B9
+#[tokio::test(start_paused = true)]
+async fn a_step_that_a_closure_creates_gives_up_once_an_item_has_reached_the_ending() {
+    for ending in ENDINGS {
+        let rows = records("a", 2, reliable()).await.take_until(sleep(seconds(1))).boxed();
+        let rows = stream::iter([rows]).flat_map(|rows| retrying(rows, |index| 1_000 * index as u64));
+        assert_eq!(written(ending, rows.boxed(), 0).await.unwrap(), ["a0"], "{ending}");
     }
 }
 
