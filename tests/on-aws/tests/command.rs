@@ -57,9 +57,19 @@ impl Run {
         Ended { succeeded: ended.status.success(), out: String::from_utf8(ended.stdout).unwrap(), report }
     }
 
-    /// The names of all streams and tables.
+    /// The names of all streams and tables that nobody has deleted.
     async fn existing(&self) -> Vec<String> {
-        let streams = self.kinesis.client().list_streams().send().await.unwrap().stream_names;
+        let (client, mut streams) = (self.kinesis.client(), Vec::new());
+        // A deleted stream stays in the list for a moment.
+        for name in client.list_streams().send().await.unwrap().stream_names {
+            match client.describe_stream_summary().stream_name(&name).send().await {
+                Ok(found) => {
+                    let status = found.stream_description_summary.unwrap().stream_status;
+                    streams.extend((status.as_str() != "DELETING").then_some(name));
+                }
+                Err(error) => assert!(error.into_service_error().is_resource_not_found_exception()),
+            }
+        }
         let tables = self.dynamodb.client().list_tables().send().await.unwrap().table_names.unwrap_or_default();
         [streams, tables].concat()
     }
