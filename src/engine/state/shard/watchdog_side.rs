@@ -160,7 +160,9 @@ impl Shard {
     /// [`check_for_stall`](Self::check_for_stall).
     pub(crate) fn sample_progress(&self, now: Instant) -> OldestProgress {
         self.with_lock(|inner| {
-            debug_assert_eq!(inner.tracker.find_inconsistency(), None, "{:?}", inner.tracker);
+            if cfg!(test) {
+                assert_eq!(inner.tracker.find_inconsistency(), None, "{:?}", inner.tracker);
+            }
             inner.watch.sample_calls(self.calls.progress(), now);
             let progress = inner.watch.sample(&inner.tracker, inner.term.is_some(), now);
             let overloads = lock(&self.context.watchdog.overloads);
