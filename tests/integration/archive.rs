@@ -21,7 +21,7 @@ use kinesis_stream::{
     prelude::*,
     testing,
 };
-use kinesis_stream_support::{Emulator, chain, unique};
+use kinesis_stream_support::{Emulator, chain, scaled, unique};
 use serde_json::{Value, json, value::RawValue};
 use tokio::{task::JoinHandle, time::timeout};
 
@@ -126,7 +126,8 @@ async fn a_failure_at_any_write_loses_and_repeats_nothing() {
     };
     let faults = [Fault::Fail, Fault::ApplyThenFail, Fault::ApplyTwice, Fault::DropCopy].into_iter();
     let cases = faults.flat_map(|fault| FIRST_CLAIM.chain(FIRST_COMMIT).map(move |nth| (fault, nth)));
-    future::join_all(cases.map(case)).await;
+    // A third of the cases has each fault and each write.
+    future::join_all(cases.step_by(scaled(3, 1)).map(case)).await;
 }
 
 // Z2
@@ -148,7 +149,10 @@ async fn an_owner_that_is_paused_or_dies_at_any_write_adds_no_duplicate() {
         }
         job.assert_holds(0..20, &format!("{store}, dies: {dies}")).await;
     };
-    future::join_all(FIRST_CLAIM.chain(FIRST_COMMIT).flat_map(|nth| [(nth, false), (nth, true)]).map(case)).await;
+    let cases = FIRST_CLAIM.chain(FIRST_COMMIT).flat_map(|nth| [(nth, false), (nth, true)]);
+    // The small size has each write once, with a death and a pause in turn.
+    let cases = cases.filter(|&(nth, dies)| scaled(dies == nth.is_multiple_of(2), true));
+    future::join_all(cases.map(case)).await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use aws_sdk_kinesis::types::ConsumerStatus;
 use futures::StreamExt;
 use kinesis_stream::{ErrorClass, FanOut, KinesisError, KinesisPosition, KinesisStream, MemoryLeaseStore, Outgoing};
-use kinesis_stream_support::{Emulator, Op, chain};
+use kinesis_stream_support::{Emulator, Op, chain, scaled};
 use tokio::time::{Duration, sleep, timeout};
 
 use crate::{
@@ -37,14 +37,15 @@ async fn records_are_pushed_without_a_gap_or_a_duplicate_over_subscriptions_that
     kinesis.put("s", "key", "old").await;
     let at_tip = pushed("s").initial_position(KinesisPosition::latest());
     let mut subscription = reading(&kinesis, &MemoryLeaseStore::new(), at_tip).await;
+    let (records, pause) = scaled((70, 200), (140, 100));
     let put = async {
-        for i in 0..140 {
+        for i in 0..records {
             kinesis.put("s", "key", i.to_string()).await;
-            sleep(Duration::from_millis(100)).await;
+            sleep(Duration::from_millis(pause)).await;
         }
     };
     let read = async {
-        for i in 0..140 {
+        for i in 0..records {
             let delivery = record(&mut subscription).await;
             assert_eq!(text(&delivery), i.to_string());
             delivery.ack();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kinesis_stream::{Checkpoint, ErrorClass, KinesisError, KinesisPosition, MemoryLeaseStore, Subscription};
-use kinesis_stream_support::{AwsError, Emulator, Harness, Op, unique};
+use kinesis_stream_support::{AwsError, Emulator, Harness, Op, scaled, unique};
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::wire::{eventually, item, quick, reading, record, records, rows, seal, text, texts, up_to_seals};
@@ -50,8 +50,9 @@ async fn keys_keep_their_order_through_repeated_splits_and_merges_under_load() {
     harness.create_stream(stream, 2).await;
     let store = MemoryLeaseStore::new();
     let mut subscription = reading(&harness, &store, quick(stream)).await;
+    let count = scaled(150, 300);
     let load = async {
-        for i in 0..300 {
+        for i in 0..count {
             harness.put(stream, &format!("key {}", i % 8), i.to_string()).await;
         }
     };
@@ -64,7 +65,7 @@ async fn keys_keep_their_order_through_repeated_splits_and_merges_under_load() {
     };
     let mut by_key = BTreeMap::<String, Vec<usize>>::new();
     let consumer = async {
-        for _ in 0..300 {
+        for _ in 0..count {
             let delivery = record(&mut subscription).await;
             assert_eq!(delivery.attempt(), 1);
             let key = delivery.partition_key().unwrap().to_owned();
@@ -73,7 +74,7 @@ async fn keys_keep_their_order_through_repeated_splits_and_merges_under_load() {
         }
     };
     tokio::join!(load, changes, consumer);
-    let expected = (0..8).map(|k| (format!("key {k}"), (0..300).skip(k).step_by(8).collect()));
+    let expected = (0..8).map(|k| (format!("key {k}"), (0..count).skip(k).step_by(8).collect()));
     assert_eq!(by_key, expected.collect());
     let closed: Vec<String> =
         harness.shards(stream).await.into_iter().filter(|shard| shard.closed).map(|shard| shard.id).collect();

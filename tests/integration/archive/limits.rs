@@ -15,7 +15,7 @@ use kinesis_stream::{
     prelude::*,
     testing::{self, Verdict},
 };
-use kinesis_stream_support::{Emulator, chain};
+use kinesis_stream_support::{Emulator, chain, scaled};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -36,10 +36,12 @@ pub(super) fn on_shards(shards: u64, records: u64) -> impl Iterator<Item = testi
 
 #[tokio::test(start_paused = true)]
 async fn thousands_of_partitions_get_one_file_each() {
-    for tenants in [600, 3_000] {
+    // Each partition gets a second record after all others have had their first.
+    let count = scaled(6_000, 12_000);
+    for tenants in scaled(vec![3_000], vec![600, 3_000]) {
         let bucket = Arc::<InMemory>::default();
         let archive = Archive::new(Arc::clone(&bucket) as _, "");
-        let (records, _) = testing::subscription(on_shards(1, 12_000)).stream(archive.resume("events")).await;
+        let (records, _) = testing::subscription(on_shards(1, count)).stream(archive.resume("events")).await;
         let tenant = move |n: &Delivery<u64>| (n.payload() % tenants).to_string();
         let files = Files::new(JsonLines::plain).partition_by("tenant", tenant).time_by(|_| UNIX_EPOCH);
         spawn(records, archive, files).await.unwrap().unwrap();

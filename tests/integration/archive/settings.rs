@@ -22,7 +22,7 @@ use kinesis_stream::{
     prelude::*,
     testing::{self, Verdict},
 };
-use kinesis_stream_support::Emulator;
+use kinesis_stream_support::{Emulator, scaled};
 use serde_json::Value;
 
 use super::{Job, LOG, limits::on_shards, spawn};
@@ -110,7 +110,7 @@ impl Encoder<Bytes> for Heavy {
 
 #[tokio::test(start_paused = true)]
 async fn two_hundred_shards_share_one_bound() {
-    for (max_bytes, bound) in [(64, 192), (400, 800)] {
+    for (max_bytes, bound) in [(64, 192), (400, 800)].into_iter().take(scaled(1, 2)) {
         let latency = ThrottleConfig { wait_put_per_call: Duration::from_millis(200), ..ThrottleConfig::default() };
         let archive = Archive::new(Arc::new(ThrottledStore::new(InMemory::new(), latency)), "");
         let (records, verdicts) = testing::subscription(on_shards(200, 2_000)).stream(archive.resume("logs")).await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kinesis_stream::{DynamoDbLeaseStore, Lease, LeaseStore, Write, contract};
-use kinesis_stream_support::{AwsError, Faults, Op};
+use kinesis_stream_support::{AwsError, Faults, Op, scaled};
 use tokio::time::Duration;
 
 use super::lease_table::{LeaseTable, after, held, lease, row, taken, taking};
@@ -13,8 +13,13 @@ const BROKEN: AwsError = AwsError::INTERNAL_FAILURE;
 /// A text that only the requests of takes contain.
 const TAKE: &str = ":takeId";
 
+/// Runs only at full scale, because the contract has no size. `promises` always runs it without faults.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_fulfils_the_contract_while_calls_fail_arrive_late_and_lose_the_answers_of_takes() {
+    let is_full_scale = scaled(false, true);
+    if !is_full_scale {
+        return;
+    }
     let table = LeaseTable::new().await;
     let faults = Faults::default();
     for (seed, op) in (0..).zip([Op::UpdateItem, Op::DeleteItem, Op::GetItem, Op::Scan]) {
@@ -117,7 +122,7 @@ async fn a_take_whose_answer_is_lost_is_recognized_even_after_another_write() {
 async fn one_of_two_processes_with_the_same_owner_id_holds_each_epoch_even_if_answers_are_lost() {
     let table = LeaseTable::new().await;
     let reader = table.store();
-    for _ in 0..50 {
+    for _ in 0..scaled(10, 50) {
         let seen = row(&reader).await.as_ref().map(Lease::seen);
         let take = async || {
             let faults = Faults::default();

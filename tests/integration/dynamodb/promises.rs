@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use kinesis_stream::{Checkpoint, LeaseStore, Take, Write, contract};
-use kinesis_stream_support::{Faults, Op};
+use kinesis_stream_support::{Faults, Op, scaled};
 
 use super::lease_table::{
     CONSUMER, LeaseTable, PATH, STREAM, after, held, key, key_of, lease, n, names, row, s, ss, taken, taking,
@@ -145,9 +145,11 @@ async fn a_table_of_several_megabytes_is_read_to_its_end() {
     let table = LeaseTable::new().await;
     let faults = Faults::default();
     let store = table.through(&faults);
-    let filler = s(&"x".repeat(1_200));
+    // Both sizes fill more than two megabytes.
+    let (count, width) = scaled((200_usize, 13_000), (2_000, 1_200));
+    let filler = s(&"x".repeat(width));
     let mut puts = tokio::task::JoinSet::new();
-    for i in 0..2_000 {
+    for i in 0..count {
         let (table, filler) = (table.clone(), filler.clone());
         // Every third row belongs to another consumer.
         let consumer = if i % 3 == 0 { "other" } else { CONSUMER };
@@ -163,8 +165,8 @@ async fn a_table_of_several_megabytes_is_read_to_its_end() {
     let rows = store.leases(CONSUMER, STREAM).await.unwrap();
     let shards: BTreeSet<_> = rows.iter().map(|row| row.key.clone()).collect();
     let expected: BTreeSet<_> =
-        (0..2_000).filter(|i| i % 3 != 0).map(|i| key_of(&format!("shardId-{i:012}"))).collect();
-    assert_eq!((rows.len(), shards), (1_333, expected));
+        (0..count).filter(|i| i % 3 != 0).map(|i| key_of(&format!("shardId-{i:012}"))).collect();
+    assert_eq!((rows.len(), shards), (count - count.div_ceil(3), expected));
     assert!(faults.count(Op::Scan) >= 3, "more than two megabytes take at least three pages");
     assert!(faults.calls(Op::Scan).iter().all(|scan| scan.body()["ConsistentRead"] == true));
 }

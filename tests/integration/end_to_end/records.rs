@@ -11,7 +11,7 @@ use kinesis_stream::{
     Checkpoint, Commit, ErrorClass, KinesisBroker, KinesisError, KinesisPosition, KinesisStream, LeaseStore,
     MemoryLeaseStore, Outgoing,
 };
-use kinesis_stream_support::{ENDPOINT_VARIABLE, Harness, unique};
+use kinesis_stream_support::{ENDPOINT_VARIABLE, Harness, scaled, unique};
 
 use super::{fill, numbered, stream};
 use crate::wire::{hiding, instance, quick, reading, record, records, seal, text, texts, up_to_seals};
@@ -124,7 +124,7 @@ async fn a_bare_name_starts_at_the_oldest_record_and_latest_at_the_tip() {
 async fn a_record_put_after_subscribing_at_the_tip_always_arrives() {
     let harness = Harness::from_env();
     let stream = &stream(&harness, "tip", 1).await;
-    let rounds = if env::var(ENDPOINT_VARIABLE).is_ok() { 20 } else { 200 };
+    let rounds = if env::var(ENDPOINT_VARIABLE).is_ok() { 20 } else { scaled(20, 200) };
     for round in 0..rounds {
         let at_tip = quick(stream).initial_position(KinesisPosition::latest());
         let mut subscription = reading(&harness, &MemoryLeaseStore::new(), at_tip).await;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kinesis_stream::{Commit, KinesisPosition, MemoryLeaseStore, Subscription, commit_all};
-use kinesis_stream_support::Harness;
+use kinesis_stream_support::{Harness, scaled};
 use tokio::runtime::Builder;
 
 use super::{after, fill, numbered, stream};
@@ -131,15 +131,17 @@ async fn records_that_arrive_during_a_takeover_are_delivered_once() {
     let store = MemoryLeaseStore::new();
     let mut one = reading(&harness, &store, quick(stream)).await;
     let mut other = reading(&harness, &store, quick(stream)).await;
+    // Either shard alone gets more than `before_close` records.
+    let (count, before_close) = scaled((60, 18), (150, 60));
     let put = async {
-        for i in 0..150 {
+        for i in 0..count {
             harness.put(stream, &format!("key {i}"), i.to_string()).await;
         }
         seal(&harness, stream).await
     };
     let read = async {
         let mut said = Vec::new();
-        while said.len() < 60 {
+        while said.len() < before_close {
             let delivery = record(&mut one).await;
             said.push(text(&delivery));
             delivery.ack();
@@ -151,5 +153,5 @@ async fn records_that_arrive_during_a_takeover_are_delivered_once() {
     let (_, said) = tokio::join!(put, read);
     let mut numbers: Vec<usize> = said.iter().map(|text| text.parse().unwrap()).collect();
     numbers.sort_unstable();
-    assert_eq!(numbers, (0..150).collect::<Vec<_>>());
+    assert_eq!(numbers, (0..count).collect::<Vec<_>>());
 }

@@ -4,7 +4,7 @@ use aws_config::{BehaviorVersion, Region, SdkConfig};
 use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sdk_kinesis::{Client, primitives::Blob};
 use kinesis_stream::{DynamoDbLeaseStore, KinesisBroker, LeaseStore, Outgoing, PublishTo};
-use kinesis_stream_support::{DynamoDb, ScriptedCredentials};
+use kinesis_stream_support::{DynamoDb, ScriptedCredentials, scaled};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::{STREAM, kinesis};
@@ -17,12 +17,16 @@ fn config(endpoint: String, provider: &ScriptedCredentials) -> SdkConfig {
     config.region(Region::from_static("us-east-1")).credentials_provider(provider).build()
 }
 
-/// Makes one call, and 100 after the end of its credentials. Returns how many of those succeeded.
+fn later_calls() -> usize {
+    scaled(20, 100)
+}
+
+/// Makes one call, and `later_calls()` after the end of its credentials. Returns how many of those succeeded.
 async fn after_the_end(call: impl AsyncFn() -> bool) -> usize {
     assert!(call().await);
     sleep(LIFE).await;
     let mut succeeded = 0;
-    for _ in 0..100 {
+    for _ in 0..later_calls() {
         succeeded += usize::from(call().await);
     }
     succeeded
@@ -47,7 +51,7 @@ async fn an_outage_of_the_source_stops_the_library_no_more_than_the_sdk() {
         let by_broker = after_the_end(async || publisher.publish(once(), Outgoing::new("k", "p")).await.is_ok()).await;
         let store = DynamoDbLeaseStore::from_config("leases", config(dynamodb.endpoint(), &of_store)).unwrap();
         let by_store = after_the_end(async || store.leases("default", STREAM).await.is_ok()).await;
-        assert_eq!((by_sdk, by_broker, by_store), (100, 100, 100));
+        assert_eq!((by_sdk, by_broker, by_store), (later_calls(), later_calls(), later_calls()));
         // A slow machine reaches the next refresh.
         let most = of_sdk.loads() + usize::try_from(begun.elapsed().as_secs() / 10).unwrap();
         assert!(of_broker.loads().max(of_store.loads()) <= most, "{of_sdk:?} {of_broker:?} {of_store:?}");

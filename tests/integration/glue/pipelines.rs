@@ -12,6 +12,7 @@ use kinesis_stream::{
     prelude::*,
     testing::{self, Verdicts},
 };
+use kinesis_stream_support::scaled;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use super::id;
@@ -135,8 +136,9 @@ async fn play(step: Step, trouble: Trouble, version: fn(u32) -> u32) -> Outcome 
     Outcome { stored, health, verdicts }
 }
 
-async fn assert_waits_out(trouble: Trouble, cause: &str) {
-    for step in STEPS {
+/// Plays every step at full scale, and otherwise only `sample`. The samples of the tests together cover all steps.
+async fn assert_waits_out(trouble: Trouble, cause: &str, sample: Step) {
+    for step in scaled(vec![sample], STEPS.to_vec()) {
         let Outcome { stored, health, verdicts } =
             play(step, trouble, |number| if number < 400 { 1 } else { 1 + number % 2 }).await;
         assert_eq!(verdicts.dead_letters().len(), 0, "{step:?}");
@@ -147,23 +149,23 @@ async fn assert_waits_out(trouble: Trouble, cause: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn no_record_is_given_up_while_glue_throttles() {
-    assert_waits_out(Trouble::Error("ThrottlingException"), "ThrottlingException").await;
+    assert_waits_out(Trouble::Error("ThrottlingException"), "ThrottlingException", Step::ParallelHandle).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_record_is_given_up_while_glue_denies_the_lookup() {
-    assert_waits_out(Trouble::Error("AccessDeniedException"), "AccessDeniedException").await;
+    assert_waits_out(Trouble::Error("AccessDeniedException"), "AccessDeniedException", Step::Process).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_record_is_given_up_while_glue_is_down() {
-    assert_waits_out(Trouble::Error("connection refused"), "connection refused").await;
-    assert_waits_out(Trouble::Silence, "no answer within").await;
+    assert_waits_out(Trouble::Error("connection refused"), "connection refused", Step::MapRetrying).await;
+    assert_waits_out(Trouble::Silence, "no answer within", Step::Handle).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_record_is_given_up_in_the_wrong_region() {
-    assert_waits_out(Trouble::OtherRegion, "check the region").await;
+    assert_waits_out(Trouble::OtherRegion, "check the region", Step::Handle).await;
 }
 
 #[tokio::test(start_paused = true)]
