@@ -14,6 +14,7 @@ use tokio::{
 use kinesis_stream_support::{
     ReplayHint, Rng,
     programs::{Action, Signal, Storm},
+    scaled,
 };
 
 use crate::{
@@ -94,7 +95,8 @@ pub(crate) async fn play(kind: Kind, seed: u64) -> Outcome {
 }
 
 /// Puts about sixty records a second. If they are skewed, one key has more than a quarter of them, so shares that are
-/// even by number are uneven by weight.
+/// even by number are uneven by weight. If they are not, the smaller size puts half as many. Fewer actions would not
+/// do: the first seed pauses no worker before its eighth.
 ///
 /// Each record costs a write to the table. So none is put while the machine `is_stalled`, or the table would stay down.
 async fn produce(
@@ -104,12 +106,13 @@ async fn produce(
     is_stalled: impl Fn() -> bool,
     done: Arc<AtomicBool>,
 ) {
+    let slowdown: u64 = if is_skewed { 1 } else { scaled(2, 1) };
     while !done.load(Ordering::Relaxed) {
         let key = if is_skewed && rng.one_in(4) { 0 } else { rng.below(KEYS) };
         if !is_stalled() {
             source.put(&format!("key{key}")).await;
         }
-        sleep(Duration::from_millis(5 + rng.below(20))).await;
+        sleep(Duration::from_millis(slowdown * (5 + rng.below(20)))).await;
     }
 }
 

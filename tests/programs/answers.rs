@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, io, slice, sync::Mutex};
 
 use anyhow::{anyhow, ensure};
 use kinesis_stream::{DatabaseSink, prelude::*};
+use kinesis_stream_support::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::Step::{Database, Handle, InOrder, MapRetrying, Process};
@@ -119,9 +120,10 @@ async fn a_rejected_record_is_left_to_the_next_start_unless_there_are_dead_lette
         ensure!(!numbers.contains(&7) || second >= 2, context(HandlerError::reject("404")));
         Ok(())
     };
-    for step in [Process, InOrder, Database, Handle, MapRetrying] {
-        ends_the_job_and_skips_nothing(step, job(), answer).await;
-        ends_the_job_and_skips_nothing(step, job().max_attempts(5), answer).await;
+    for (index, step) in [Process, InOrder, Database, Handle, MapRetrying].into_iter().enumerate() {
+        for stream in [job(), job().max_attempts(5)].into_iter().skip(scaled(index % 2, 0)).step_by(scaled(2, 1)) {
+            ends_the_job_and_skips_nothing(step, stream, answer).await;
+        }
         assert_eq!(play(step, with_letters(step), 60, answer).await, (999, true), "{step:?}");
     }
 }
@@ -167,15 +169,17 @@ async fn a_record_that_always_meets_an_outage_or_overload_is_not_given_up() {
         ensure!(!numbers.contains(&7), context(HandlerError::overloaded("429")));
         Ok(())
     };
-    for (step, answer, stored) in [
+    // Every second row still has each step and each answer.
+    let table = [
         (Handle, down, 999),
         (Process, down, 999),
         (InOrder, down, 507),
         (Database, down, 507),
-        (Handle, busy, 999),
         (Process, busy, 507),
+        (Handle, busy, 999),
         (Database, busy, 507),
-    ] {
+    ];
+    for (step, answer, stored) in table.into_iter().step_by(scaled(2, 1)) {
         assert_eq!(play(step, with_letters(step), 300, answer).await, (stored, false), "{step:?}");
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kinesis_stream::{MemoryLeaseStore, PublishSink, PublishTo, prelude::*};
+use kinesis_stream_support::scaled;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -52,7 +53,8 @@ async fn a_service_on_a_slow_line_loses_no_record_after_the_outage_of_a_gateway(
     let call = move |second, records| (!(10..40).contains(&second)).then(|| upload(Arc::clone(&line), records));
     let sink = &behind_gateway(PublishTo::new("quakes").delivery_timeout(seconds(60)), 10, call).await;
     let publish = |key: u32| sleep(millis(250) * key).then(move |()| sink.publish(record(key)));
-    let results = future::join_all((0..800).map(publish)).await;
+    // The smaller size still publishes for a whole delivery timeout after the outage.
+    let results = future::join_all((0..scaled(400, 800)).map(publish)).await;
     assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
 }
 

@@ -1,6 +1,7 @@
 //! Producers that meet a stray timeout or slow failures, or cancel a call.
 
 use kinesis_stream::{MemoryLeaseStore, PublishSink, PublishTo, prelude::*};
+use kinesis_stream_support::scaled;
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -84,7 +85,7 @@ async fn after_a_stray_timeout_a_hung_call_does_not_delay_other_keys() {
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_after_a_blackout_is_stored_in_time_although_responses_are_slow() {
-    for (limit, call) in [(120, 6_000), (90, 6_000), (40, 3_000)] {
+    for (limit, call) in [(120, 6_000), (90, 6_000), (40, 3_000)].into_iter().step_by(scaled(2, 1)) {
         let fate = move |second| if second < 10 { Hangs } else { Takes(call) };
         let (failed, took) = burst(&sink(to().delivery_timeout(seconds(limit)), fate).await, 8_000, 1_000).await;
         assert!(failed == 0 && took <= 60, "{limit} s: {failed} have failed after {took} s");
@@ -93,8 +94,11 @@ async fn a_backlog_after_a_blackout_is_stored_in_time_although_responses_are_slo
 
 #[tokio::test(start_paused = true)]
 async fn no_record_expires_in_a_queue_that_moves() {
-    let sink = sink(to().max_requests(1).request_records(1).delivery_timeout(seconds(300)), |_| Takes(1_000)).await;
-    assert_eq!(burst(&sink, 600, 10).await, (0, 600));
+    // The timeout must be at least the default of two minutes, or the wait for a request counts.
+    let records: u16 = scaled(260, 600);
+    let to = to().max_requests(1).request_records(1).delivery_timeout(seconds(u64::from(records) / 2));
+    let sink = sink(to, |_| Takes(1_000)).await;
+    assert_eq!(burst(&sink, records.into(), 10).await, (0, u64::from(records)));
 }
 
 /// Publishes four records a second for a minute. Returns how many have failed, and the seconds until the last result.

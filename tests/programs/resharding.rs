@@ -7,6 +7,7 @@ use std::{
 };
 
 use kinesis_stream::{MemoryLeaseStore, prelude::*};
+use kinesis_stream_support::scaled;
 use tokio::time::sleep;
 
 use crate::{
@@ -52,7 +53,7 @@ async fn catches_up(stream: KinesisStream, stop: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn a_service_that_polls_stores_parents_first_and_catches_up() {
-    for stop in [SPLIT + 1, MERGE - 10] {
+    for stop in [SPLIT + 1, MERGE - 10].into_iter().take(scaled(1, 2)) {
         catches_up(live(), stop).await;
     }
 }

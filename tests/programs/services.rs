@@ -5,7 +5,10 @@ use std::{cell::Cell, collections::BTreeSet, io, slice, sync::Mutex};
 use anyhow::ensure;
 use aws_smithy_runtime_api::client::http::SharedHttpClient;
 use kinesis_stream::{AckSet, MemoryLeaseStore, prelude::*};
-use kinesis_stream_support::canned::{ShardLoad, StrayThrottles, TimedStream};
+use kinesis_stream_support::{
+    canned::{ShardLoad, StrayThrottles, TimedStream},
+    scaled,
+};
 use tokio::time::{Instant, sleep};
 
 use self::Step::{Chunks, Handle, InKeyOrder, Process, Sets};
@@ -112,7 +115,7 @@ async fn a_service_catches_up_under_a_limit_on_requests_whose_retry_after_is_too
 
 #[tokio::test(start_paused = true)]
 async fn a_service_catches_up_between_short_outages() {
-    for step in [Process, Chunks, Sets] {
+    for step in [Process, Chunks, Sets].into_iter().step_by(scaled(2, 1)) {
         let world = World::new(300, 3);
         let sink = |_: &[u64], second| fail_if(second % 40 < 5, HandlerError::unavailable("503"));
         world.run(step, service::live(), 120, sink).await;

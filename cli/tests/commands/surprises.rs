@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 
+use kinesis_stream_seeds::{sampled, scaled};
 use serde_json::json;
 
 use super::{redrive::letter, served::Served, *};
@@ -44,7 +45,7 @@ async fn each_global_option_has_an_effect_or_is_not_offered_and_is_named_as_igno
         ("redrive", "dead"),
         ("completions bash", STREAM),
     ];
-    for (command, stream) in commands {
+    for (index, (command, stream)) in commands.into_iter().enumerate() {
         let outcome = async |option: &str| {
             let mut tool = served.command(&format!("{command} {option}"));
             let Ended { code, out, err } = finish(tool.env("KINESIS_STREAM_NAME", stream), b"").await;
@@ -54,7 +55,8 @@ async fn each_global_option_has_an_effect_or_is_not_offered_and_is_named_as_igno
             ((code, out, err), notes)
         };
         let (help, (plain, _)) = (served.run(&format!("{command} --help")).await.done(), outcome("").await);
-        for option in options {
+        // Each command begins its sample at the next option, so that each option is played.
+        for option in sampled(4, options.into_iter().skip(scaled(index % 4, 0))) {
             let name = option.split(' ').next().unwrap();
             let is_offered = help.lines().any(|line| line.split_whitespace().take(2).any(|word| word == name));
             let (changed, notes) = outcome(option).await;
