@@ -13,13 +13,8 @@ const BROKEN: AwsError = AwsError::INTERNAL_FAILURE;
 /// A text that only the requests of takes contain.
 const TAKE: &str = ":takeId";
 
-/// Runs only at full scale, because the contract has no size. `promises` always runs it without faults.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_fulfils_the_contract_while_calls_fail_arrive_late_and_lose_the_answers_of_takes() {
-    let is_full_scale = scaled(false, true);
-    if !is_full_scale {
-        return;
-    }
     let table = LeaseTable::new().await;
     let faults = Faults::default();
     for (seed, op) in (0..).zip([Op::UpdateItem, Op::DeleteItem, Op::GetItem, Op::Scan]) {
