@@ -122,7 +122,7 @@ impl<T, Fut> Dispatcher<T, Fut> {
         };
         let shard = delivery.handle().clone();
         if let Some(queued) = self.keys.acquire_or_enqueue(queue, delivery) {
-            return self.dispatch_queued(queued, f);
+            return self.dispatch_queued(queue, queued, f);
         }
         self.keys.queues.wait_limit.stop_if_full(
             &shard,
@@ -175,8 +175,8 @@ impl<T, Fut> Dispatcher<T, Fut> {
     #[inline(never)]
     pub(super) fn start_waiting(&mut self, f: &mut impl MakeFuture<T, Fut>) {
         while self.has_slot() {
-            if let Some(queued) = self.keys.queues.pop_ready() {
-                self.dispatch_queued(queued, f);
+            if let Some((queue, queued)) = self.keys.queues.pop_ready() {
+                self.dispatch_queued(queue, queued, f);
             } else if let Some((shard, next)) = self.slots.take_turn()
                 && let Some(delivery) = &next.buffered.delivery
             {
@@ -216,11 +216,12 @@ impl<T, Fut> Dispatcher<T, Fut> {
     /// Dispatches an entry of a key queue whose key has become free. A delivery starts or queues for a slot. A
     /// placeholder, which keeps the queue position of a part that was nacked, has no work to run, so it finishes
     /// immediately.
-    fn dispatch_queued(&mut self, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
-        let ready = match queued {
+    fn dispatch_queued(&mut self, queue: u64, queued: KeyWaiter<T>, f: &mut impl MakeFuture<T, Fut>) {
+        let (buffered, is_orphan) = match queued {
             KeyWaiter::Placeholder(tracked) => return self.keys.on_work_finished(&tracked),
-            KeyWaiter::Delivery(ready) => ready,
+            KeyWaiter::Delivery { buffered, is_orphan } => (buffered, is_orphan),
         };
+        let ready = SlotWaiter { buffered, start_kind: StartKind::InQueue(queue), is_orphan };
         let Some(delivery) = &ready.buffered.delivery else { return };
         let shard = self.slots.register_shard(delivery.handle());
         if self.can_start_immediately(shard) {

@@ -10,7 +10,7 @@ use foldhash::quality::RandomState;
 
 use super::{
     key_queues::{KeyQueues, KeyWorkOutcome},
-    waiting::{KeyWaiter, SlotWaiter, StartKind},
+    waiting::{KeyWaiter, is_orphan},
 };
 use crate::{
     adapters::{
@@ -22,7 +22,7 @@ use crate::{
     },
     delivery::{
         Delivery,
-        step::{CaughtPanic, OutcomeWatch, RecordOutcome, TrackedOutcome, poll_scope},
+        step::{BufferedDelivery, CaughtPanic, OutcomeWatch, RecordOutcome, TrackedOutcome, poll_scope},
     },
     error::KinesisError,
 };
@@ -157,7 +157,8 @@ impl<T> KeyOrder<T> {
     #[inline]
     pub(super) fn acquire_or_enqueue(&mut self, queue: u64, delivery: Delivery<T>) -> Option<KeyWaiter<T>> {
         let (record, is_redelivery) = (delivery.handle().key(), delivery.is_redelivery());
-        let mut queued = KeyWaiter::Delivery(SlotWaiter::new(delivery, StartKind::InQueue(queue)));
+        let mut queued =
+            KeyWaiter::Delivery { is_orphan: is_orphan(delivery.handle()), buffered: BufferedDelivery::new(delivery) };
         queued.nack_if_sibling_failed(&self.outcome_watch, queue);
         self.queues.acquire_or_enqueue(queue, record, is_redelivery, queued)
     }

@@ -113,17 +113,19 @@ impl<I> KeyQueues<I> {
         None
     }
 
-    /// Removes the next item from the queue that has been ready longest, and marks that queue as busy.
+    /// Removes the next item from the queue that has been ready longest, and marks that queue as busy. Returns the
+    /// queue's ID and the item.
     #[inline]
-    pub(super) fn pop_ready(&mut self) -> Option<I> {
-        let queue = self.by_id.get_mut(&self.ready.pop_front()?)?;
+    pub(super) fn pop_ready(&mut self) -> Option<(u64, I)> {
+        let id = self.ready.pop_front()?;
+        let queue = self.by_id.get_mut(&id)?;
         let KeyQueueEntry { key, item, counts_toward_limit } = queue.records.pop_front()?;
         queue.state = KeyQueueState::Busy;
         self.len -= 1;
         if counts_toward_limit {
             self.wait_limit.remove(key.shard);
         }
-        Some(item)
+        Some((id, item))
     }
 
     /// Updates busy queue `id` after the work on its record has ended. Returns the items that must not run because they
@@ -318,8 +320,8 @@ mod tests {
     fn rest(queues: &mut KeyQueues<u64>, id: u64) -> Vec<u64> {
         let mut rest = Vec::new();
         assert_eq!(queues.on_work_finished(id, KeyWorkOutcome::Completed), NOTHING);
-        while let Some(item) = queues.pop_ready() {
-            assert_eq!(queues.on_work_finished(id, KeyWorkOutcome::Completed), NOTHING);
+        while let Some((of, item)) = queues.pop_ready() {
+            assert_eq!((of, queues.on_work_finished(id, KeyWorkOutcome::Completed)), (id, Vec::new()));
             rest.push(item);
         }
         rest
@@ -333,10 +335,10 @@ mod tests {
         assert_eq!((queues.pop_ready(), counts(&queues)), (None, (3, 3, false)));
         queues.on_work_finished(2, KeyWorkOutcome::Completed);
         queues.on_work_finished(1, KeyWorkOutcome::Completed);
-        assert_eq!((queues.pop_ready(), queues.pop_ready(), queues.pop_ready()), (Some(4), Some(1), None));
+        assert_eq!((queues.pop_ready(), queues.pop_ready(), queues.pop_ready()), (Some((2, 4)), Some((1, 1)), None));
         queues.on_work_finished(2, KeyWorkOutcome::Completed);
         queues.on_work_finished(1, KeyWorkOutcome::Completed);
-        assert_eq!((queues.pop_ready(), queues.pop_ready()), (Some(2), None));
+        assert_eq!((queues.pop_ready(), queues.pop_ready()), (Some((1, 2)), None));
         queues.on_work_finished(1, KeyWorkOutcome::Completed);
         assert_eq!((counts(&queues), queues.by_id.len()), ((0, 0, false), 0));
     }
@@ -367,7 +369,7 @@ mod tests {
         assert_eq!(queues.acquire_or_enqueue(1, at(1), true, 1), None);
         // The queue is busy with a record that was nacked and is already queued again.
         assert_eq!(queues.on_work_finished(1, KeyWorkOutcome::WillRedeliver(at(1))), NOTHING);
-        assert_eq!(queues.pop_ready(), Some(90));
+        assert_eq!(queues.pop_ready(), Some((1, 90)));
         assert_eq!((rest(&mut queues, 1), counts(&queues)), (vec![0, 1, 2, 3], (0, 0, false)));
     }
 
@@ -382,7 +384,7 @@ mod tests {
         queues.on_settled(1, at(1));
         assert_eq!(queues.pop_ready(), None);
         queues.on_settled(1, at(0));
-        assert_eq!((queues.pop_ready(), counts(&queues)), (Some(1), (0, 0, false)));
+        assert_eq!((queues.pop_ready(), counts(&queues)), (Some((1, 1)), (0, 0, false)));
     }
 
     // A7
@@ -394,7 +396,7 @@ mod tests {
         queues.acquire_or_enqueue(1, record_of(1, 2, 0), false, 10);
         arrive(&mut queues, 1, [2]);
         assert_eq!(queues.on_work_finished(1, KeyWorkOutcome::Lost(at(0))), [1, 2]);
-        assert_eq!((queues.pop_ready(), counts(&queues)), (Some(25), (1, 0, false)));
+        assert_eq!((queues.pop_ready(), counts(&queues)), (Some((1, 25)), (1, 0, false)));
         assert_eq!(queues.on_lost(1, at(0)), NOTHING);
         assert_eq!(rest(&mut queues, 1), [10]);
     }
@@ -475,8 +477,8 @@ mod tests {
                     }
                 }
                 Step::Start => {
-                    if let Some(offset) = self.queues.pop_ready() {
-                        self.begins(self.queue_of[&offset], offset);
+                    if let Some((queue, offset)) = self.queues.pop_ready() {
+                        self.begins(queue, offset);
                     }
                 }
                 Step::Done(which, ending) => {

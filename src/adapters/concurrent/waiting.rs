@@ -5,32 +5,40 @@ use std::sync::Arc;
 
 use crate::delivery::{
     Delivery,
-    step::{Assignment, AssignmentStatus, BufferedDelivery, OutcomeWatch, StepRetryState, TrackedOutcome},
+    step::{Assignment, AssignmentStatus, BufferedDelivery, OutcomeWatch, ShardHandle, StepRetryState, TrackedOutcome},
 };
 
 /// Identifies the key queue that a delivery keeps busy until the queue is released. `None` for a delivery without a
 /// key.
 pub(crate) type BusyQueue = Option<Arc<TrackedOutcome>>;
 
+/// Returns whether a delivery of `shard` that arrives now is an *orphan*: it arrives after its subscription has ended,
+/// for example out of a `collect`. No next owner is waiting for an orphan, so its future runs no matter how long it has
+/// to wait.
+#[inline]
+pub(super) fn is_orphan(shard: &ShardHandle) -> bool {
+    !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::BoundedReadEnded)
+}
+
 /// An entry of a key queue. Dropping it nacks its delivery.
 pub(super) enum KeyWaiter<T> {
     /// A waiting delivery, which counts against `max_buffered_bytes` while it waits.
-    Delivery(SlotWaiter<T>),
+    Delivery { buffered: BufferedDelivery<T>, is_orphan: bool },
     /// Keeps the queue position of a part that was nacked.
     Placeholder(Arc<TrackedOutcome>),
 }
 
 impl<T> KeyWaiter<T> {
     pub(super) fn has_failed_sibling(&self) -> bool {
-        let Self::Delivery(waiter) = self else { return false };
-        waiter.buffered.delivery.as_ref().is_some_and(Delivery::is_abandoned_part)
+        let Self::Delivery { buffered, .. } = self else { return false };
+        buffered.delivery.as_ref().is_some_and(Delivery::is_abandoned_part)
     }
 
     /// If another part of this delivery's record has failed, nacks the delivery and replaces it with a placeholder. The
     /// placeholder tracks the record's outcome, so that later records in `queue` cannot overtake the redelivery.
     pub(super) fn nack_if_sibling_failed(&mut self, watch: &OutcomeWatch, queue: u64) {
-        if let Self::Delivery(waiter) = self
-            && let Some(delivery) = &mut waiter.buffered.delivery
+        if let Self::Delivery { buffered, .. } = self
+            && let Some(delivery) = &mut buffered.delivery
             && delivery.is_abandoned_part()
         {
             *self = Self::Placeholder(delivery.track_outcome(watch, queue));
@@ -47,22 +55,17 @@ pub(in crate::adapters) enum StartKind {
     Retry(Box<StepRetryState>, BusyQueue),
 }
 
-/// A delivery that waits for a slot, or first for its key. Dropping it nacks the delivery.
+/// A delivery that waits only for a slot. Dropping it nacks the delivery.
 pub(super) struct SlotWaiter<T> {
     pub(super) buffered: BufferedDelivery<T>,
     pub(super) start_kind: StartKind,
-    /// Whether the delivery arrived after its subscription had ended, for example out of a `collect`. No next owner is
-    /// waiting for such an *orphan*, so its future runs no matter how long it has to wait.
     pub(super) is_orphan: bool,
 }
 
 impl<T> SlotWaiter<T> {
     #[inline]
     pub(super) fn new(delivery: Delivery<T>, start_kind: StartKind) -> Self {
-        let shard = delivery.handle();
-        let is_orphan =
-            !shard.is_running() && (!shard.can_settle() || shard.assignment() == Assignment::BoundedReadEnded);
-        Self { buffered: BufferedDelivery::new(delivery), start_kind, is_orphan }
+        Self { is_orphan: is_orphan(delivery.handle()), buffered: BufferedDelivery::new(delivery), start_kind }
     }
 
     /// Returns whether the delivery should stay queued, rather than be nacked, because its shard is paused or its lease
