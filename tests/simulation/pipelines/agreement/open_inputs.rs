@@ -13,7 +13,11 @@ use tokio::time::{sleep, timeout};
 use crate::{
     Batch, ChunkStreamExt, DeliveryStreamExt, KinesisError, KinesisStream, TryChunkStreamExt,
     simulation::{
-        model::harness::{Harness, millis, reliable, seconds},
+        model::{
+            harness::{Harness, millis, reliable, seconds},
+            script::{Fault, Rule},
+            scripted_table::TableOp,
+        },
         pipelines::steps::{Item, Items, index, items, look_up, to_end},
     },
 };
@@ -185,7 +189,10 @@ async fn an_ending_waits_for_the_close_although_an_aborted_task_holds_a_record()
     for ending in ENDINGS {
         let harness = Harness::new(&["a"]);
         harness.kinesis.put("a", 3);
-        let rows = items(harness.instance("me").subscribe(reliable()).await);
+        let me = harness.instance("me");
+        // A store that answers at once would hide a return that comes before the last write.
+        me.table.script.plan(Rule::on(TableOp::Checkpoint).always(), Fault::Delay(millis(20)));
+        let rows = items(me.subscribe(reliable()).await);
         let failure = stream::once(sleep(millis(500)).map(|()| Err(KinesisError::invalid("input", "broken"))));
         let find = async |item: &Item| {
             sleep(seconds(if index(item) == 2 { 1_000 } else { 0 })).await;
